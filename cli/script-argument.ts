@@ -7,6 +7,7 @@ import { checkModuleName } from '../files/projects/options.ts'
 import { isScriptName, ownPython, scriptOfCommand, scriptOfModule } from '../training/names/pytorch.ts'
 
 export const SCRIPT_HELP = "a Python script that uses Hugging Face's Trainer, Lightning or gradmesh.attach()"
+export const ANY_SCRIPT_HELP = `${SCRIPT_HELP}, or with one trainer any other`
 export const MODULE_FLAG = ['-m, --module', 'the script is the name of a module, as with python -m'] as const
 
 /** A command's file is a few lines long, so a larger one is not read. */

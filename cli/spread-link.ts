@@ -1,10 +1,12 @@
 /** Runs `mesh python --link`: it finds or starts the node for a script's link, and works out which of its devices the script uses. */
 import { existsSync } from 'node:fs'
 import { InvalidParametersError } from '../common/index.ts'
+import { environmentSpec } from '../files/projects/options.ts'
 import { findDevices } from '../mesh/index.ts'
 import type { DeviceStatus, NodeService } from '../node/service-types.ts'
 import { ownPython } from '../training/names/pytorch.ts'
 import { Link, type LinkInit, type OpenedNode } from '../training/spread/link/link.ts'
+import { isTorchrunJob, type ScriptSpec } from '../training/torchrun/types.ts'
 import type { Context } from './context.ts'
 import { findNode } from './control/discover.ts'
 import { embed } from './control/embedded.ts'
@@ -16,6 +18,8 @@ interface LinkFlags {
   trainers?: number | undefined
   requirements?: string | undefined
   idle?: number | undefined
+  /** Under `--detach`: the job that runs the script, and its device, as `JOB/DEVICE`. */
+  scriptJob?: string | undefined
 }
 
 export async function runLink(context: Context, spec: LinkInit['spec'], flags: LinkFlags): Promise<void> {
@@ -23,7 +27,37 @@ export async function runLink(context: Context, spec: LinkInit['spec'], flags: L
   process.stdout.removeAllListeners('error').on('error', () => {})
   const write = (line: string): void => void process.stdout.write(`${line}\n`)
   const openNode = (signal: AbortSignal) => nodeFor(context, flags, signal)
-  await new Link({ input: process.stdin, write, spec, trainers: flags.trainers, idleMs: flags.idle, openNode }).run()
+  const own = { spec, trainers: flags.trainers, idleMs: flags.idle, openNode }
+  await new Link({ input: process.stdin, write, ...(flags.scriptJob === undefined ? own : await ofScriptJob(context, spec, flags)) }).run()
+}
+
+/** Returns the settings of a link whose script is a job. Its trainers belong to the same person, and have the same variables and limits. */
+async function ofScriptJob(context: Context, given: LinkInit['spec'], flags: LinkFlags): Promise<Omit<LinkInit, 'input' | 'write'>> {
+  const [scriptJob, device] = flags.scriptJob!.split('/')
+  const { client } = await context.node(flags.node)
+  const status = await client.job(scriptJob!)
+  if (!isTorchrunJob(status)) throw new InvalidParametersError(`job ${scriptJob} runs no script`)
+  const { priority, slice, where, exclude, memory, env = {}, script, spread } = status.spec as ScriptSpec
+  const variables = environmentSpec({ env: Object.keys(env) }, context)
+  const node = status.owner === undefined ? client : client.onBehalfOf({ name: status.owner, role: 'admin' })
+  return {
+    // The script's job was accepted, so it must not fail because the mesh has lost a device since.
+    spec: {
+      ...given,
+      ...variables,
+      priority,
+      slice,
+      where,
+      exclude,
+      memory,
+      wait: true,
+      scriptJob,
+      script: `${script.slice(-200)} of job ${scriptJob}`
+    },
+    trainers: spread?.trainers,
+    idleMs: spread?.idle,
+    openNode: async () => ({ node, isLocal: true, ownDevice: () => device, close: async () => {} })
+  }
 }
 
 async function nodeFor(context: Context, flags: LinkFlags, signal: AbortSignal): Promise<OpenedNode> {

@@ -3,7 +3,7 @@ import type { Option } from 'commander'
 import { InvalidParametersError, nearest } from '../common/index.ts'
 import { appliesTo, type Declarations, dashed } from '../common/options/index.ts'
 import { quote } from '../common/text/index.ts'
-import { hasPlaceholder, withArgument } from '../experiments/script-arguments.ts'
+import { hasArgument, hasPlaceholder, mayTakeValue, withArgument } from '../experiments/script-arguments.ts'
 import { type Point, trainOptions } from '../library/commands.ts'
 
 /** The flags of `mesh train` that concern a single run. `mesh sweep` lacks them or defines its own. */
@@ -33,15 +33,17 @@ export function sharedOptions(train: readonly Option[]): Option[] {
 
 /**
  * Returns the flags of one trial. Its values act as if they had been typed at the end of the command line. A script gets those that
- * have a placeholder in its arguments, and those that are no flag of `mesh train` for a script.
+ * {@link goesToScript} names.
  *
+ * @param code - the text of the script and of the files that it imports
  * @returns the parsed flags, and the varied ones as a user would type them
  * @throws InvalidParametersError if a flag cannot be varied or rejects its value
  */
 export function withPoint<Flags extends { scriptArgs?: string[] }>(
   options: readonly Option[],
   given: Flags,
-  point: Point
+  point: Point,
+  code?: string
 ): { flags: Flags; text: string } {
   const flags = { ...given } as Record<string, unknown>
   const words: string[] = []
@@ -50,7 +52,7 @@ export function withPoint<Flags extends { scriptArgs?: string[] }>(
   let scriptWords = isTemplate ? given.scriptArgs! : []
   for (const [name, value] of Object.entries(point)) {
     const args = flags['scriptArgs'] as string[] | undefined
-    if (args !== undefined && (hasPlaceholder(given.scriptArgs!, name) || !isScriptFlag(name))) {
+    if (args !== undefined && goesToScript(given.scriptArgs!, code, name)) {
       flags['scriptArgs'] = withArgument(args, name, value)
       scriptWords = withArgument(scriptWords, name, value)
       continue
@@ -69,6 +71,21 @@ export function withPoint<Flags extends { scriptArgs?: string[] }>(
     else throw new InvalidParametersError(`--vary ${name} takes true and false, not '${value.slice(0, 100)}'`)
   }
   return { flags: flags as Flags, text: [...words, ...(scriptWords.length > 0 ? ['--', ...scriptWords.map(quote)] : [])].join(' ') }
+}
+
+/**
+ * Whether a varied name is one of the script's own arguments. Those come before a flag of `mesh train` with the same name.
+ *
+ * @throws InvalidParametersError if it may be either
+ */
+export function goesToScript(args: readonly string[], code: string | undefined, name: string): boolean {
+  if (hasPlaceholder(args, name) || !isScriptFlag(name) || hasArgument(args, code, name)) return true
+  if (!mayTakeValue(args, code, name)) return false
+  throw new InvalidParametersError(`--vary ${name}: both mesh train and the script have a setting of that name; ${placeholderAdvice(name)}`)
+}
+
+export function placeholderAdvice(name: string): string {
+  return `give it to the script with a placeholder, as in -- --${name} '{${name}}' or -- '${name}={${name}}'`
 }
 
 /** Whether a name such as `seed` or `strategy-option.h` is a flag of `mesh train` that applies to a script. */

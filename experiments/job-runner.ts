@@ -110,7 +110,7 @@ export class JobRunner {
       const finished: Promise<void> = this.#finish(task, job, either)
         .catch(error => failure.abort(error))
         .finally(() => active.delete(finished))
-      active.set(finished, trainersOf(task.spec).min)
+      active.set(finished, devicesOf(task))
     }
     try {
       const missing: JobTask[] = []
@@ -187,13 +187,14 @@ export class JobRunner {
   }
 
   /** A single job is always submitted, so that the node can explain if the mesh is too small for it. */
-  async #hasRoom({ spec }: JobTask, active: ReadonlyMap<unknown, number>, signal: AbortSignal): Promise<boolean> {
+  async #hasRoom(task: JobTask, active: ReadonlyMap<unknown, number>, signal: AbortSignal): Promise<boolean> {
     signal.throwIfAborted()
     if (active.size === 0) return true
     const { service, parallel = Number.POSITIVE_INFINITY } = this.#options
     if (active.size >= parallel) return false
     const { members } = await service.status({ signal })
-    const needed = trainersOf(spec).min
+    const { spec } = task
+    const needed = devicesOf(task)
     // The queue gives a job only GPUs if there are enough of them.
     const gpus = spec.where?.['device'] === undefined ? deviceCount(members, { ...spec.where, device: 'gpu' }) : 0
     const devices = gpus >= needed ? gpus : deviceCount(members, spec.where)
@@ -254,6 +255,11 @@ export class JobRunner {
     if (!this.#warned.has(message)) this.#options.warn?.(message)
     this.#warned.add(message)
   }
+}
+
+/** A script that runs as plain Python would has no number of trainers. */
+function devicesOf({ spec: { trainers = 1 } }: JobTask): number {
+  return trainersOf({ trainers }).min
 }
 
 /** The kernel releases the lock however the process ends. */

@@ -132,6 +132,10 @@ export interface JobOutline {
   modelOf?: string | undefined
   /** The slot that the job takes before other free ones. */
   firstSlot?: string | undefined
+  /** A slot that the job never takes, because the job that it serves runs there. */
+  barredSlot?: string | undefined
+  /** Set it if a submission should end only when a second node has the inputs, so that its machine may be switched off at once. */
+  awaitsCopy?: boolean | undefined
   /** Set it if the workers wait for requests, so that a job without steps has not stalled. */
   idles?: boolean
   /**

@@ -67,7 +67,7 @@ export interface CheckpointRequest {
 
 /** The calls that a worker accepts from its node. `checkpoint` is called only if the job's kind has checkpoints. */
 export type WorkerCalls = {
-  /** Permanently stops working and writes a checkpoint. It may return null only if the request allows that. */
+  /** Permanently stops working and writes a checkpoint. It returns null if the request allows that, or if the job has none. */
   checkpoint(request: CheckpointRequest | null): LastCheckpoint | null
   /** Stops taking new work and hands over the state that only this worker holds. */
   leave(argument: null): void

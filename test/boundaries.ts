@@ -81,7 +81,7 @@ export const modules: Record<string, Module> = {
   },
   'training/torchrun': {
     imports: ['files', 'common/options', 'common', 'common/text', 'mesh', 'actors', 'jobs', 'training'],
-    light: ['types.ts', 'results.ts']
+    light: ['types.ts', 'results.ts', 'plain.ts', 'score.ts']
   },
   'training/spread': {
     imports: ['files', 'common/options', 'common', 'common/text', 'mesh', 'actors', 'jobs', 'training'],
@@ -120,13 +120,14 @@ export const modules: Record<string, Module> = {
       'datasets'
     ],
     entries: ['compare/compare.ts', 'simulate/simulate.ts', 'simulate/measured.ts'],
-    light: ['job-runner.ts', 'mesh-devices.ts', 'script-arguments.ts']
+    light: ['job-runner.ts', 'mesh-devices.ts', 'script-arguments.ts', 'score-direction.ts']
   },
   library: {
     imports: [
       'files',
       'common/options',
       'common/protobuf',
+      'training/torchrun',
       'experiments',
       'node',
       'common',

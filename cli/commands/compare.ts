@@ -51,6 +51,7 @@ export function compareCommand(context: Context): Command {
     .list('--strategy-option <key=value>', 'set an option of every strategy that has it, such as h=20; may be repeated', text)
     .list('--delay <model>', 'a delay model, such as constant or straggler:5; may be repeated', text)
     .flag('--seeds <n>', 'number of seeds per strategy and delay model (default: 5, or 3 for a script)', integer(1, 1000))
+    .option('--same-weights', "allow all of a script's seeds to begin with the same weights, as in fine-tuning")
     .flag('--python <path>', 'the Python interpreter that runs a script', text)
     .flag('--project <dir>', 'the folder of a script, as in mesh train', text)
     .flag('--score <name>', 'the logged value by which a script is compared (default: its job.score, or else its training loss)', text)
@@ -176,12 +177,13 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
   const { strategy: strategies, delay: delays, targetLoss: loss, targetAccuracy: accuracy } = flags
   const { seeds, model, data, trainers, batch, samples, lr, network, computeMs, tune, args, project } = flags
   const settings = { strategies, delays, seeds, model, data, trainers, batch, samples, lr, network, computeMs, tune, args, project }
-  const { baselines, workerSize } = flags
+  const { baselines, workerSize, sameWeights } = flags
   const target = loss !== undefined ? { loss } : accuracy === undefined ? undefined : { accuracy }
   const given: Partial<ExperimentSettings> = {
     ...settings,
     baselines,
     workerSize,
+    sameWeights,
     mode: flags.real ? 'real' : undefined,
     target,
     vary: varyOf(flags)

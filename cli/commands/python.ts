@@ -5,16 +5,27 @@ import { delimiter, dirname, join, resolve } from 'node:path'
 import { isatty } from 'node:tty'
 import { Command, Option } from 'commander'
 import { InvalidParametersError, MAX_TRAINERS, maskArguments } from '../../common/index.ts'
-import { boolean, duration, integer, type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
+import { boolean, dashed, duration, group, integer, type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
 import { boundaryOptions, environmentSpec, projectOptions } from '../../files/projects/options.ts'
 import { ownPython } from '../../training/names/pytorch.ts'
 import { jobOptions } from '../../training/spec/index.ts'
+import { PLAIN_JOB } from '../../training/torchrun/plain.ts'
+import { scriptOptions } from '../../training/torchrun/types.ts'
 import type { Context } from '../context.ts'
 import { addFlags, checkEmbedded } from '../options.ts'
 import { isRelaunched, relaunch } from '../relaunch.mjs'
 import { refuseNotebook } from '../script-argument.ts'
+import { runScript, specOf } from './run.ts'
+
+/** The flags that apply only with `--detach`. */
+const detachedOptions = group('With --detach', {
+  ...pick(projectOptions, 'project', 'share'),
+  ...pick(scriptOptions, 'restartArg', 'maxRestarts'),
+  ...pick(jobOptions, 'timeLimit', 'after', 'onSplit')
+})
 
 const pythonOptions = {
+  detach: { type: boolean, help: 'run the script on a node and exit; if that node dies, the script starts again on another' },
   trainers: {
     type: integer(1, MAX_TRAINERS),
     value: '<n>',
@@ -38,7 +49,7 @@ const pythonOptions = {
   ...pick(jobOptions, 'priority', 'slice', 'where', 'exclude', 'wait', 'name')
 } as const
 
-type PythonFlags = OptionValues<typeof pythonOptions> & { node?: string; link?: boolean }
+type PythonFlags = OptionValues<typeof pythonOptions & typeof detachedOptions> & { node?: string; link?: boolean; scriptJob?: string }
 
 /** The interpreter's own options that take a value. Those that would keep it from reading PYTHONPATH are refused. */
 const TAKES_VALUE = /^-[WX]$/
@@ -56,8 +67,12 @@ export function pythonCommand(context: Context): Command {
       'the node to use, by name, state folder or URL (default: the first local node, or that of mesh login)'
     )
     .addOption(new Option('--link').hideHelp())
-  return addFlags(command, pythonOptions).action(async (args: string[], flags: PythonFlags) => {
+    .addOption(new Option('--script-job <job/device>').hideHelp())
+  return addFlags(command, { ...pythonOptions, ...detachedOptions }).action(async (args: string[], flags: PythonFlags) => {
     checkEmbedded(flags, 'the job')
+    if (flags.detach) return await runDetached(context, args, flags)
+    const unused = Object.keys(detachedOptions).find(name => Object.hasOwn(flags, name))
+    if (unused !== undefined) throw new InvalidParametersError(`--${dashed(unused)} applies only with --detach; add that, or omit the flag`)
     const spec = {
       ...valuesFor(pythonOptions, 'spec', flags),
       ...environmentSpec(flags, context),
@@ -89,6 +104,25 @@ function checkArguments(args: string[]): void {
     if (IGNORES_PATH.test(args[at]!)) throw new InvalidParametersError(`Python would not load gradmesh with ${args[at]}; omit that option`)
   }
   if (!args[at]?.startsWith('-')) refuseNotebook(args[at])
+}
+
+/** Submits the job of `mesh run` for one process, which then does on its node what this command does in a terminal. */
+async function runDetached(context: Context, given: string[], flags: PythonFlags): Promise<void> {
+  checkArguments(given)
+  if (flags.python !== undefined)
+    throw new InvalidParametersError(
+      `with --detach, the script runs in its node's Python; omit --python, or pass it to ${context.mesh} join`
+    )
+  // A job's output is never buffered.
+  const words = given[0] === '-u' ? given.slice(1) : given
+  const isModule = words[0] === '-m'
+  const [script = '', ...args] = words.slice(Number(isModule))
+  if (!isModule && !script.endsWith('.py'))
+    throw new InvalidParametersError(`--detach takes a script that ends in .py, or -m and a module, not '${script.slice(0, 100)}'`)
+  const { trainers, localBatchNorm, idle, exclude } = flags
+  const spec = specOf(context, script, args, { ...flags, ...(isModule && { module: true }) })
+  const spread = trainers === 1 ? undefined : { trainers, localBatchNorm, idle }
+  await runScript(context, { ...spec, ...PLAIN_JOB, exclude, spread }, flags)
 }
 
 /** Returns the first of the likely interpreters that has PyTorch. The one that `python` means comes first in an active environment. */

@@ -62,8 +62,7 @@ export function runCommand(context: Context): Command {
   return command.action(async (script: string, args: string[], flags: Flags) => {
     applyTorchrunFlags(command, context.output.warn)
     if (!flags.module) refuseNotebook(script)
-    const spec = specOf(context, script, args, flags)
-    await run(context, { ...spec, shell: await captureShell(spec, context) }, flags)
+    await runScript(context, specOf(context, script, args, flags), flags)
   })
 }
 
@@ -75,7 +74,7 @@ function isInstalled({ cwd, env }: Context, given: string): boolean {
   return isAbsolute(given) && (isOnPath || existsSync(join(dirname(given), 'python')))
 }
 
-function specOf(context: Context, given: string, args: string[], flags: Flags): ScriptSpec {
+export function specOf(context: Context, given: string, args: string[], flags: Flags): ScriptSpec {
   const { cwd, env } = context
   const isName = flags.module || isInstalled(context, given)
   const project = projectFolder(cwd, isName ? '.' : given, flags.project)
@@ -90,8 +89,14 @@ function specOf(context: Context, given: string, args: string[], flags: Flags): 
   }
 }
 
-async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<void> {
+/** Submits a script's job with the variables of the shell, and follows it unless it is detached. */
+export async function runScript(
+  context: Context,
+  given: ScriptSpec,
+  flags: Pick<Flags, 'out' | 'detach' | 'embedded' | 'node' | 'python' | 'requirements' | 'allTrainers'>
+): Promise<void> {
   const { output, mesh, cwd } = context
+  const spec = { ...given, shell: given.shell ?? (await captureShell(given, context)) }
   if (flags.detach && flags.out !== undefined) {
     throw new InvalidParametersError('--out cannot be combined with --detach; download the results later with mesh fetch JOB --out DIR')
   }
@@ -99,7 +104,7 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
   if (flags.out !== undefined) await checkOutputFolder(resolve(cwd, flags.out))
   // Until the job has been submitted, Ctrl-C simply aborts.
   let onFirst = (abort: () => void) => abort()
-  const trainers = typeof flags.nprocPerNode === 'number' ? flags.nprocPerNode : 'all'
+  const trainers = typeof spec.nprocPerNode === 'number' ? spec.nprocPerNode : 'all'
   const submitAndFollow = async (service: NodeService, embedded: LocalMesh | undefined, signal: AbortSignal): Promise<void> => {
     if (spec.requirements !== undefined) output.line(describeRequirements(spec.requirements))
     const destination = destinationOf(spec, { cwd, isNamed: true })
@@ -149,7 +154,7 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
       throw error
     })
     if ([NOT_REPLICABLE, FILES_NOT_SAVED].some(start => message.startsWith(start))) keepFiles()
-    if (state !== 'done' && hasSaved)
+    if (state !== 'done' && hasSaved && !spec.isPlain)
       output.lines([...exportAdvice(context, spec.env), `resume with: ${repeatedFrom(context, 'run', out)}`])
     if (state === 'failed') throw new GradmeshError(`job ${job} failed: ${message.replace(/; to get what it has saved, run: .*$/, '')}`)
     if (state !== 'done') context.exitCode ||= 1

@@ -1,30 +1,43 @@
 import { basename, join, resolve } from 'node:path'
 import type { Command, Option } from 'commander'
 import { InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
-import { integer, oneOf } from '../../common/options/index.ts'
-import { counted, percent, plain, significant, table } from '../../common/text/index.ts'
+import { dashed, integer, oneOf } from '../../common/options/index.ts'
+import { counted } from '../../common/text/index.ts'
 import { isRemote } from '../../datasets/locations.ts'
-import type { Point, Round, TrialRow } from '../../library/commands.ts'
-import { gridPoints, MAX_TRIALS, parseDimension, planRounds, prepareRun, randomPoints } from '../../library/commands.ts'
-import type { SweepOptions, SweepResult, Trial } from '../../library/sweep/sweep.ts'
+import type { Point } from '../../library/commands.ts'
+import {
+  gridPoints,
+  isSeed,
+  MAX_TRIALS,
+  parseDimension,
+  planRounds,
+  prepareRun,
+  randomPoints,
+  withoutSeeds
+} from '../../library/commands.ts'
+import type { Trial } from '../../library/sweep/sweep.ts'
 import type { JobSpec } from '../../node/service-types.ts'
 import { pluginsOf } from '../../training/spec/index.ts'
+import { type DirectionFlags, directionOf } from '../compare-runs.ts'
 import { applyConfigurationFile } from '../configuration.ts'
 import { type Context, runContext } from '../context.ts'
 import { nodeCommand, text } from '../options.ts'
+import { codeOfScript } from '../plain-script.ts'
 import { printingJobs, resumable } from '../resumable.ts'
-import { MODULE_FLAG, SCRIPT_HELP } from '../script-argument.ts'
+import { ANY_SCRIPT_HELP, MODULE_FLAG } from '../script-argument.ts'
 import { sharedOptions, withPoint } from '../sweep-flags.ts'
+import { checkScriptTrials } from '../sweep-script.ts'
+import { printingProgress, showResult } from '../terminal/sweep-view.ts'
 import { chooseTarget, type TrainFlags, trainCommand, withScript } from './train.ts'
 
-interface SweepFlags extends TrainFlags {
+interface SweepFlags extends TrainFlags, DirectionFlags {
   vary?: string[]
   trials?: number
   searchSeed?: number
   halving?: number
   minBudget?: number
   metric?: string
-  higherIsBetter?: boolean
+  sameWeights?: boolean
   jobs?: number
 }
 
@@ -34,7 +47,7 @@ export function sweepCommand(context: Context): Command {
     'search for the best training flags, with one job per trial; it also takes the flags of mesh train, with --trainers 1 as the default (docs/train/sweep.md)'
   )
     .usage('[options] [script] [-- args...]')
-    .argument('[script]', `${SCRIPT_HELP}, instead of --model and --data`)
+    .argument('[script]', `${ANY_SCRIPT_HELP}, instead of --model and --data`)
     .argument('[args...]', "the script's own arguments, after --")
     .option(...MODULE_FLAG)
     .list(
@@ -56,10 +69,12 @@ export function sweepCommand(context: Context): Command {
     )
     .flag(
       '--metric <name>',
-      "rank trials by test loss or accuracy, or by a value that the script logs (default: accuracy if the model has one, or the script's job.score)",
+      "rank trials by test loss or accuracy, by a value that the script logs or prints, or by FILE:KEY in a JSON or CSV file that it writes (default: accuracy if the model has one, or the script's job.score)",
       text
     )
     .option('--higher-is-better', "rank a higher value of a script's --metric first")
+    .option('--lower-is-better', "rank a lower value of a script's --metric first")
+    .option('--same-weights', 'allow --vary seed although the script sets its own seed, so that all trials begin with the same weights')
     .flag('--jobs <n>', 'the most jobs at a time (default: as many as there are devices for)', integer(1, MAX_TRIALS))
     .flag('--name <text>', 'a name for the folder and the jobs (default: the model and the varied flags)', text)
     .option('--out <dir>', 'folder for the results; an interrupted sweep resumes from it (default: runs/sweep-NAME)')
@@ -76,12 +91,20 @@ async function sweepAction(context: Context, options: Option[], flags: SweepFlag
   if (flags.minBudget !== undefined && flags.halving === undefined) throw new InvalidParametersError('--min-budget requires --halving')
   if (flags.scriptArgs === undefined) {
     if (flags.metric !== undefined) oneOf('loss', 'accuracy')('--metric', flags.metric)
-    if (flags.higherIsBetter) throw new InvalidParametersError('--higher-is-better applies only to a script')
+    const unused = ['higherIsBetter', 'lowerIsBetter', 'sameWeights'].find(name => Object.hasOwn(flags, name))
+    if (unused !== undefined) throw new InvalidParametersError(`--${dashed(unused)} applies only to a script`)
   }
   const { distinctTrials, sweep } = await import('../../library/sweep/sweep.ts')
   const points = pointsOf(flags)
-  const trials = distinctTrials(await trialsOf(context, options, flags, points))
-  const asked = flags.trials ?? points.length
+  const hasSeeds = Object.keys(points[0]).some(name => isSeed(name) && points.some(point => point[name] !== points[0][name]))
+  if (hasSeeds && flags.halving !== undefined)
+    throw new InvalidParametersError(
+      '--halving would keep only the lucky seeds; search with one seed, and then vary the seed of the best flags'
+    )
+  const code = flags.scriptArgs && (await codeOfScript(context, flags))
+  const plain = flags.scriptArgs && checkScriptTrials(options, flags, points, code)
+  const trials = distinctTrials(await trialsOf(context, options, flags, points, { code, hasSeeds }))
+  const asked = Math.max(flags.trials ?? 0, points.length)
   if (trials.length < asked) context.output.warn(`only ${trials.length} of the ${asked} trials differ, so the others are left out`)
   const specs = trials.map(({ spec }) => spec)
   const rounds = planRounds(specs, flags.halving, flags.minBudget)
@@ -93,19 +116,20 @@ async function sweepAction(context: Context, options: Option[], flags: SweepFlag
       context.output.line(`${counted(trials.length, 'trial')}, results in ${out}`)
       const result = await sweep(trials, {
         ...printingJobs(context, flags.node),
-        ...printingProgress(context, rounds, flags.metric),
+        ...printingProgress(context.output, rounds, flags.metric),
         service: target.service,
         temporary: target.embedded !== undefined,
         parallel: flags.jobs,
         out,
         rounds,
         metric: flags.metric,
-        higherIsBetter: flags.higherIsBetter,
+        higherIsBetter: directionOf(flags),
+        plain,
         name,
         date: () => context.date(),
         signal
       })
-      showResult(context, result)
+      if (!showResult(context.output, result)) context.exitCode = 1
     } finally {
       await target.embedded?.close()
     }
@@ -123,19 +147,26 @@ function pointsOf({ vary = [], trials, searchSeed }: SweepFlags): Point[] {
 }
 
 /** Builds and checks the job of every trial, so that a mistake is reported before the first one starts. */
-async function trialsOf(context: Context, options: Option[], given: SweepFlags, points: Point[]): Promise<Trial[]> {
+async function trialsOf(
+  context: Context,
+  options: Option[],
+  given: SweepFlags,
+  points: Point[],
+  { code, hasSeeds }: { code: string | undefined; hasSeeds: boolean }
+): Promise<Trial[]> {
   const warnings = new Set<string>()
   const run = { ...runContext(context), warn: (message: string) => warnings.add(message) }
   const trials: Trial[] = []
   for (const values of points) {
-    const { flags, text } = withPoint(options, given, values)
+    const { flags, text } = withPoint(options, given, values, code)
+    const setting = hasSeeds ? withPoint(options, given, withoutSeeds(values), code).text : undefined
     const url = [flags.model, flags.weights, flags.out].find(path => path !== undefined && isRemote(path))
     if (url !== undefined) throw new InvalidParametersError('mesh sweep takes local paths for --model, --weights and --out, not URLs')
     if (flags.strategy === 'auto') throw new InvalidParametersError('mesh sweep does not take --strategy auto; name a strategy, or vary it')
     try {
       // The number of trainers is fixed, because trials that share the devices would otherwise differ in their total batch size.
       const { spec } = await prepareRun(run, { trainers: 1, ...flags, name: undefined, detach: true })
-      trials.push({ values, flags: text, spec: spec.scriptArgs === undefined ? spec : { ...spec, privateFolder: true } })
+      trials.push({ values, flags: text, setting, spec: spec.scriptArgs === undefined ? spec : { ...spec, privateFolder: true } })
     } catch (error) {
       if (error instanceof InvalidParametersError && text !== '') error.message = `trial with ${text}: ${error.message}`
       throw error
@@ -151,85 +182,4 @@ function localDevices(specs: JobSpec[]): JobSpec {
   // The node runs plug-ins if this job has any.
   const job = specs.find(spec => pluginsOf(spec).length > 0) ?? specs[0]
   return { ...job, trainers: { min, max: Math.max(min, MAX_SLOTS) }, threads: Math.max(...specs.map(({ threads = 1 }) => threads)) }
-}
-
-function printingProgress({ output }: Context, rounds: Round[], metric?: string): Pick<SweepOptions, 'onRound' | 'onStart' | 'onEnd'> {
-  const progress = { total: 0, ended: 0, running: 0 }
-  const show = () => output.setLive(`${progress.ended} of ${counted(progress.total, 'trial')} ended, ${progress.running} running`)
-  return {
-    onRound({ round, trials, stored }) {
-      Object.assign(progress, { total: trials, ended: stored })
-      if (rounds.length > 1)
-        output.line(`round ${round} of ${rounds.length}: ${counted(trials, 'trial')} up to ${lengthOf(rounds[round - 1].budget)}`)
-      if (stored > 0) output.line(`using the stored results of ${counted(stored, 'trial')}`)
-    },
-    onStart(started) {
-      progress.running++
-      output.record({ type: 'started', ...started })
-      output.line(`trial ${started.trial}: ${started.adopted ? 'collecting' : 'submitted'} job ${started.job}`)
-      show()
-    },
-    onEnd(row) {
-      progress.ended++
-      if (row.job !== undefined) progress.running--
-      output.record({ type: 'trial', ...row })
-      const trial = plain(`trial ${row.trial}${row.flags === '' ? '' : ` (${row.flags})`}`)
-      if (row.state === 'failed') output.warn(`${trial} failed: ${row.message}`)
-      else output.line(`${trial}: ${row.state === 'done' ? metricsOf(row, metric) : row.state}`)
-      show()
-    }
-  }
-}
-
-function showResult(context: Context, { metric, trials, best, csv }: SweepResult): void {
-  const { output } = context
-  const failed = trials.filter(({ state }) => state === 'failed').length
-  output.endLive()
-  output.record({ type: 'sweep', metric, best: best ?? null, trials, csv, failed })
-  const names = Object.keys(trials[0].values)
-  const isScript = trials.some(({ logged }) => logged !== undefined)
-  const head = [
-    'TRIAL',
-    ...names.map(name => `--${name}`),
-    isScript ? plain(metric).toUpperCase() : 'ACCURACY',
-    'LOSS',
-    'TRAINED',
-    'STATE',
-    'JOB'
-  ]
-  const rows = trials.map(row => [
-    String(row.trial),
-    ...names.map(name => plain(row.values[name]) || '-'),
-    row.score === undefined ? (row.accuracy === undefined ? '-' : percent(row.accuracy)) : significant(row.score),
-    row.loss === undefined ? '-' : significant(row.loss),
-    row.loss === undefined ? '-' : lengthOf(row),
-    row.state,
-    plain(row.job ?? '-')
-  ])
-  output.line()
-  output.lines(table(head, rows, { columns: output.columns, fold: ['JOB', 'TRAINED'] }))
-  output.line()
-  if (best !== undefined) {
-    output.line(`best by ${plain(metric)}: trial ${best.trial}, ${metricsOf(best, metric)}`)
-    output.line(`flags ${plain(best.flags) || '(none of the varied ones)'}`)
-    output.line(`job ${plain(best.job ?? '')}`)
-    if (best.model) output.line(`model ${best.model}`)
-  }
-  output.line(`table ${csv}`)
-  if (failed > 0) output.warn(`${counted(failed, 'trial')} failed; repeat the command to try again`)
-  else if (best === undefined) output.warn('no trial trained to the end without diverging; try lower learning rates')
-  if (failed > 0 || best === undefined) context.exitCode = 1
-}
-
-function metricsOf({ accuracy, loss = Number.NaN, logged, reported }: TrialRow, metric = reported?.name): string {
-  if (logged !== undefined) {
-    const score = metric !== undefined && Object.hasOwn(logged, metric) ? `${plain(metric)} ${significant(logged[metric])}, ` : ''
-    return `${score}training loss ${significant(loss)}`
-  }
-  return `${accuracy === undefined ? '' : `accuracy ${percent(accuracy)}, `}loss ${significant(loss)}`
-}
-
-function lengthOf({ epochs, steps }: Round['budget']): string {
-  if ((epochs ?? steps) === undefined) return "the script's end"
-  return steps === undefined ? counted(epochs!, 'epoch') : counted(steps, 'step')
 }

@@ -23,13 +23,16 @@ import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../training/names/py
 import {
   causeOf,
   isDivergence,
+  isRefusedProgram,
   loopOf,
   pluginsOf,
   UNDO_CHANGE,
   usableTrainers,
   verdictLines,
+  withPortAdvice,
   withResumeAdvice
 } from '../../training/spec/index.ts'
+import { plainSpecOf } from '../../training/torchrun/plain.ts'
 import { withChosenStrategy } from '../auto-strategy.ts'
 import { applyConfigurationFile } from '../configuration.ts'
 import { type Context, runContext } from '../context.ts'
@@ -39,16 +42,18 @@ import { announceCheck, replaceNode, showDuringCheck, showJob } from '../follow.
 import { addTrainHelp } from '../help/train.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from '../options.ts'
+import { codeOfScript, looksPlain, trainingFlagOf } from '../plain-script.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { exportAdvice, repeatedFrom, resumeCommand, withArguments, withPresentCode } from '../resume-command.ts'
-import { MODULE_FLAG, refuseNotebook, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
+import { ANY_SCRIPT_HELP, MODULE_FLAG, refuseNotebook, scriptNamed } from '../script-argument.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
 import { isRoutine, routineEvents } from '../terminal/routine-notes.ts'
 import { ALL_TRAINERS_FLAG, deliveryOn, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
+import { runScript } from './run.ts'
 
 export interface TrainFlags extends RunFlags {
   allTrainers?: boolean
@@ -66,7 +71,7 @@ export function trainCommand(context: Context): Command {
     'train a model; if a node runs on this machine, the job runs on its mesh and outlives this command, otherwise it runs on local trainers'
   )
     .usage('[options] [script] [-- args...]')
-    .argument('[script]', `${SCRIPT_HELP}, instead of --model and --data (docs/train/attach.md)`)
+    .argument('[script]', `${ANY_SCRIPT_HELP}, instead of --model and --data (docs/train/attach.md)`)
     .argument('[args...]', "the script's own arguments, after --")
     .option(...MODULE_FLAG)
     .flag('--config <file>', 'read flags from this YAML file; those on the command line take precedence', text)
@@ -75,8 +80,27 @@ export function trainCommand(context: Context): Command {
   addTrainHelp(command, trainOptions)
   return command.action(async (script: string | undefined, args: string[]) => {
     await applyConfigurationFile(command, context.cwd)
-    await withRemoteFiles(context, withScript(command.opts<TrainFlags>(), script, args), (local, remote) => train(context, local, remote))
+    const flags = withScript(command.opts<TrainFlags>(), script, args)
+    const asTraining = () => withRemoteFiles(context, flags, (local, remote) => train(context, local, remote))
+    await (flags.scriptArgs !== undefined && flags.trainers === 1 ? trainAlone(context, flags, asTraining) : asTraining())
   })
+}
+
+/** A job of one trainer runs any script: as a training job if it can be one, and otherwise as plain Python would. */
+async function trainAlone(context: Context, flags: TrainFlags, asTraining: () => Promise<void>): Promise<void> {
+  const flag = trainingFlagOf(flags)
+  if (flag !== undefined || !looksPlain(await codeOfScript(context, flags))) {
+    try {
+      return await asTraining()
+    } catch (error) {
+      if (!(error instanceof InvalidParametersError && isRefusedProgram(error.message))) throw error
+      if (flag !== undefined)
+        throw new InvalidParametersError(withPortAdvice(error.message, `omit --${flag} to run it as plain Python would, or port it`))
+    }
+  }
+  context.output.line('the script runs as plain Python would, because gradmesh has no part in its loop')
+  const { spec } = await prepareRun(runContext(context), { ...flags, out: undefined, detach: true })
+  await runScript(context, plainSpecOf(spec), flags)
 }
 
 export function withScript<Flags extends TrainFlags>(

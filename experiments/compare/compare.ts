@@ -3,17 +3,20 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { availableCores } from '../../native/index.ts'
 import type { NodeService, StartEmbeddedOptions } from '../../node/service-types.ts'
 import { checkPython } from '../../training/engines/pytorch/index.ts'
+import { withPortAdvice } from '../../training/spec/index.ts'
 import { JobRunner } from '../job-runner.ts'
 import { experimentOf } from './experiment.ts'
 import { checkInputs } from './inputs.ts'
 import { MESH_ASSUMPTIONS, MESH_NOTE, type MeshOptions, place, runOnMesh } from './mesh/mesh-runs.ts'
 import { deviceFor, realRun } from './real-run.ts'
 import { type CompareInit, type Comparison, runComparison } from './runner.ts'
-import { longRoundWarnings, parallelScripts, profileScript } from './script.ts'
+import { checkSeedsInText, longRoundWarnings, parallelScripts, profileScript } from './script.ts'
 import type { Experiment, ExperimentSettings, RunResult } from './types.ts'
 import { machineHere, versionsHere } from './versions.ts'
 
 export * as finished from './finished/index.ts'
+
+const PORT_ADVICE = 'a strategy takes part in each step, so the only way to compare strategies is to port the script'
 
 export interface CompareOptions
   extends Partial<Pick<CompareInit, 'besideReal' | 'commands' | 'mixesVersions' | 'notes' | 'onProgress' | 'onRun' | 'signal'>> {
@@ -39,6 +42,13 @@ export interface CompareOptions
  * @throws AbortedError if `options.signal` is aborted; completed runs stay stored
  */
 export async function compare(settings: ExperimentSettings, options: CompareOptions = {}): Promise<Comparison> {
+  return await compareChecked(settings, options).catch(error => {
+    if (error instanceof InvalidParametersError) error.message = withPortAdvice(error.message, PORT_ADVICE)
+    throw error
+  })
+}
+
+async function compareChecked(settings: ExperimentSettings, options: CompareOptions): Promise<Comparison> {
   let experiment = experimentOf({ ...settings }, 'the experiment')
   let { jobs = availableCores() } = options
   const { out = join('runs', `compare-${experiment.name}`), commands = [], notes = [], besideReal } = options
@@ -63,7 +73,7 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
     for (const warning of warnings) options.warn?.(warning)
     opened = profile.opened
     jobs = options.jobs ?? parallelScripts(profile, largest, jobs)
-  }
+  } else if (experiment.script !== undefined) await checkSeedsInText(experiment)
   const device = experiment.mode === 'real' && mesh === undefined ? await deviceFor(largest, embed, signal) : besideReal ? 'cpu' : undefined
   const machine = realMesh?.description ?? machineHere(device)
   const init: CompareInit = {

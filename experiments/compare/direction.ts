@@ -1,13 +1,6 @@
 // Decides whether a higher or a lower score is better. A wrong guess would reverse every finding, so an unclear case is an error.
 import { InvalidParametersError } from '../../common/index.ts'
-import { TRAINING_LOSS } from '../simulator/index.ts'
-
-const LOWER = /^(\w*loss(es)?|err(ors?)?|perplexity|ppl|r?mse|mae|mape|nll|wer|cer|bp[bc]|fid|regret)$/
-const HIGHER = new RegExp(
-  '^(acc(urac(y|ies))?\\d*|top\\d+|f1|auc|auroc|precision|recall|rewards?|returns?|bleu\\d*|rouge\\w*|m?iou|map\\d*|dice|r2|psnr|ssim|' +
-    'correlation|pearsonr?|spearmanr?|mcc|ndcg|mrr)$'
-)
-const NEGATED = /^(neg|negative|minus)$/
+import { directionOfName } from '../score-direction.ts'
 
 export interface Evidence {
   /** What the user has declared with a flag or in the experiment. */
@@ -32,15 +25,4 @@ export function isHigherBetter(name: string, { given, reported, curves }: Eviden
   // A value that rises may also be the loss of a model that overfits.
   if (curves.every(values => values.at(-1)! < values[0]!)) return false
   throw ask(`it is not evident whether a higher or a lower '${name}' is better`)
-}
-
-/** The last known word decides, as in `top1_error` and `rewardLoss`. */
-function directionOfName(name: string): boolean | undefined {
-  if (name === TRAINING_LOSS) return false
-  const words = name
-    .replace(/([a-z]{2})([A-Z][a-zA-Z])/g, '$1 $2')
-    .toLowerCase()
-    .split(/[^a-z\d]+/)
-  const word = words.findLast(word => LOWER.test(word) || HIGHER.test(word))
-  return word === undefined || words.some(word => NEGATED.test(word)) ? undefined : HIGHER.test(word)
 }

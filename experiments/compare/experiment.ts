@@ -179,6 +179,8 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
   if (given['script'] !== undefined) {
     Object.assign(experiment, { script: text('script', 4096), args: parseArguments(s['args'] ?? [], name) })
     if (s['project'] !== undefined) experiment.project = text('project', 4096)
+    if (typeof (s['sameWeights'] ?? false) !== 'boolean') throw invalid('sameWeights', 'true or false')
+    if (s['sameWeights']) experiment.sameWeights = true
     if (s['score'] !== undefined) experiment.score = parseScore(s['score'], name)
     if (!isScriptName(experiment.script!)) throw invalid('script', 'a Python file')
     if (experiment.tune && !varies)

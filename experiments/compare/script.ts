@@ -1,13 +1,17 @@
 /** The parts of a comparison that concern a user's script: its arguments, its job, and what is found out before the first run. */
+import { hash } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import { join, resolve } from 'node:path'
+import { InvalidParametersError } from '../../common/index.ts'
 import { projectFolder } from '../../files/projects/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
 import type { JobSpec } from '../../node/service-types.ts'
 import { writeAtomicallySync } from '../../system/disk/index.ts'
+import { readScriptCode } from '../../training/engines/pytorch/index.ts'
 import { checkSpec, OpenedScript, withShortJobDefaults } from '../../training/simulation.ts'
+import { hasPlaceholder, maySetOwnSeed, SEED_ADVICE, withArgument } from '../script-arguments.ts'
 import { scriptWorkload, strategyNamed } from '../simulator/index.ts'
-import { runOf, STRATEGY_OPTION } from './runs.ts'
+import { reportedRuns, runOf, STRATEGY_OPTION } from './runs.ts'
 import { isUnchanged, type OpenedFiles, openedFilesOf } from './script-files.ts'
 import { startingChoice } from './tuning.ts'
 import type { Experiment, RunSpec } from './types.ts'
@@ -35,6 +39,8 @@ export interface ScriptProfile {
   isOnGpu: boolean
   warnings: string[]
   opened?: OpenedFiles
+  /** A digest of the initial weights for each seed with which the script has started. */
+  weights?: Record<number, string>
 }
 
 /** Returns the fields of a run's job that its script needs. */
@@ -43,7 +49,7 @@ export function scriptJobOf(spec: RunSpec): Pick<JobSpec, 'model' | 'project' | 
   return {
     model: resolve(model),
     project: projectFolder(resolve(), model, project),
-    scriptArgs: args!,
+    scriptArgs: hasPlaceholder(args!, 'seed') ? withArgument(args!, 'seed', String(seed)) : args!,
     seed,
     strategy,
     strategyOptions: options
@@ -53,7 +59,7 @@ export function scriptJobOf(spec: RunSpec): Pick<JobSpec, 'model' | 'project' | 
 /**
  * Runs the script for a few steps, unless the output folder has the result of that already. Mistakes are then reported once.
  *
- * @throws InvalidParametersError if the script fails
+ * @throws InvalidParametersError if the script fails, or if its seeds would all begin with the same weights unasked
  */
 export async function profileScript(
   experiment: Experiment,
@@ -65,18 +71,56 @@ export async function profileScript(
   const key = JSON.stringify([PROFILE_VERSION, digest, spec.model, spec.args, experiment.trainers])
   const path = join(out, PROFILE_FILE)
   const stored = readProfile(path)
-  if (stored?.key === key && isUnchanged(spec, stored.profile.opened)) return stored.profile
+  const profile =
+    stored?.key === key && isUnchanged(spec, stored.profile.opened) ? stored.profile : await measure(spec, experiment, python, signal)
+  const seeds = needsOwnWeights(experiment) ? [spec.seed, spec.seed + 1] : []
+  profile.weights ??= {}
+  for (const seed of seeds) {
+    if (profile.weights[seed] !== undefined) continue
+    const script = await OpenedScript.open({ spec: scriptJobOf({ ...spec, seed }), python, signal })
+    profile.weights[seed] = weightsOf(script)
+    await script.close()
+  }
+  makeFolder(out)
+  writeAtomicallySync(path, [`${JSON.stringify({ key, profile })}\n`], { flush: 'nothing' })
+  if (new Set(seeds.map(seed => profile.weights![seed])).size === 1) throw sameWeightsError(spec)
+  return profile
+}
+
+/** Checks the seeds by the script's text, where no Python runs it on this machine. @throws InvalidParametersError */
+export async function checkSeedsInText(experiment: Experiment): Promise<void> {
+  const spec = reportedRuns(experiment, new Map()).find(({ args }) => !hasPlaceholder(args!, 'seed'))
+  if (spec === undefined || !needsOwnWeights(experiment)) return
+  const { model, project } = scriptJobOf(spec)
+  if (maySetOwnSeed(await readScriptCode({ model, project: project! }))) throw sameWeightsError(spec)
+}
+
+function needsOwnWeights({ seeds, sameWeights }: Experiment): boolean {
+  return seeds.length > 1 && !sameWeights
+}
+
+function sameWeightsError({ args }: RunSpec): Error {
+  const advice = hasPlaceholder(args!, 'seed')
+    ? 'let the script set its seed before it builds the model, or pass --same-weights'
+    : SEED_ADVICE
+  return new InvalidParametersError(`all seeds would begin with the same weights, so their spread would be too small; ${advice}`)
+}
+
+/** Call it before the script's first step. */
+function weightsOf({ first }: OpenedScript): string {
+  return hash('sha256', first.arenas.parameters.subarray(0, first.engine.layout.total))
+}
+
+async function measure(spec: RunSpec, experiment: Experiment, python: string, signal: AbortSignal): Promise<ScriptProfile> {
   const warnings = new Set<string>()
   const log = (level: string, lines: string[]) => void (level === 'warn' && warnings.add(lines.join(' ')))
   const began = Date.now()
   const script = await OpenedScript.open({ spec: scriptJobOf(spec), python, log, signal })
+  const weights = { [spec.seed]: weightsOf(script) }
   const timed = await timeSteps(script, experiment.trainers, signal)
     .then(async timed => ({ ...timed, opened: openedFilesOf(spec, await script.openedFiles(), began) }))
     .finally(() => script.close())
-  const profile = { ...timed, warnings: [...script.warnings, ...warnings] }
-  makeFolder(out)
-  writeAtomicallySync(path, [`${JSON.stringify({ key, profile })}\n`], { flush: 'nothing' })
-  return profile
+  return { ...timed, weights, warnings: [...script.warnings, ...warnings] }
 }
 
 function readProfile(path: string): { key?: string; profile: ScriptProfile } | undefined {

@@ -41,7 +41,7 @@ const decidedByScript = {
   testSamples: undefined
 }
 
-export const scriptKeys = ['script', 'args', 'project', 'score']
+export const scriptKeys = ['script', 'args', 'project', 'score', 'sameWeights']
 
 export interface Subject {
   /** The defaults that replace those of {@link experimentDefaults}. */

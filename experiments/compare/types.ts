@@ -68,6 +68,8 @@ export interface Experiment {
   args?: string[]
   /** The folder that travels with the script, as in `mesh train`. */
   project?: string
+  /** Whether all seeds of a script may begin with the same weights. @default false */
+  sameWeights?: boolean
   /** The logged value by which a script's runs are compared, and the value to reach. @default its `job.score`, or else its training loss */
   score?: { name?: string; higherIsBetter?: boolean; target?: number }
   model: string

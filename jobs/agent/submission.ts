@@ -149,6 +149,7 @@ export async function submitJob(
   for (const peer of node.environments.nodesWithoutPermission(requires))
     node.jobs.get(job)?.add({ ...idleEvent(peer, 'it does not install packages; run mesh allow requirements on it'), node: mesh.peer })
   const checked = await awaitCheck(node, job, signal)
+  await awaitCopy(node, job)
   Object.assign(details, checked?.details)
   if (shared !== undefined) details.model = [...shared.map(describeShared), ...(details.model ?? [])]
   warnings.push(...(checked?.warnings ?? []), ...(await node.retention.warnings()))
@@ -156,6 +157,13 @@ export async function submitJob(
     return { ...details, job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
   node.completion.requestStop(job, caller.name)
   throw new AbortedError(`the submission of job ${job} was cancelled`)
+}
+
+async function awaitCopy({ jobs, files }: AgentComponents, id: string): Promise<void> {
+  const job = jobs.get(id)
+  if (!job?.outline.awaitsCopy) return
+  const names = (job.outline.inputs ?? []).map(block => block.name)
+  await files.copied(job, names)
 }
 
 /** Publishes a job that has been claimed, in case its node has died before it could. */

@@ -418,7 +418,7 @@ function queued(job: LocalJob, readiness: Readiness): QueuedJob {
     firstSlot: job.outline.firstSlot,
     job: id,
     submitted,
-    ineligible: usage?.refused ?? account.unfit,
+    ineligible: (usage?.refused ?? account.unfit).concat(job.outline.barredSlot ?? []),
     account: { ...account, begun, turn },
     state: job.stopping ? 'ending' : readiness.state === 'ready' || begun ? 'ready' : 'blocked'
   }

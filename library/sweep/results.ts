@@ -1,9 +1,10 @@
 import { InvalidParametersError, nearest } from '../../common/index.ts'
 import { type CsvValue, formatCsv } from '../../common/text/index.ts'
+import { directionOfName } from '../../experiments/score-direction.ts'
 import { numberIn, type Point } from './space.ts'
 import type { TrialResult } from './trial-store.ts'
 
-/** `loss`, `accuracy`, or the name of a value that a script logs. */
+/** `loss`, `accuracy`, the name of a value that a script logs or prints, or `FILE:KEY`. */
 export type Metric = string
 
 const TRAINING_LOSS = 'training loss'
@@ -29,13 +30,22 @@ export interface TrialRow extends Pick<TrialResult, 'job' | 'loss' | 'accuracy' 
   model?: string
 }
 
+export interface Ranking {
+  metric: Metric
+  higherIsBetter: boolean
+  /** All trials, from best to worst. */
+  ranked: TrialRow[]
+  /** Returns a ranked trial's value of the metric. */
+  resultOf(row: TrialRow): number | undefined
+}
+
 /**
  * Sorts trials from best to worst. Those without a result come last, and of the others, those that trained in more rounds come first.
  *
  * @param asked - the metric to sort by; the default is the accuracy if every result has one, and otherwise the loss
  * @throws InvalidParametersError if a result does not have that metric
  */
-export function rank(rows: readonly TrialRow[], asked?: Metric, higherIsBetter?: boolean): { metric: Metric; ranked: TrialRow[] } {
+export function rank(rows: readonly TrialRow[], asked?: Metric, higherIsBetter?: boolean): Ranking {
   if (rows.some(({ logged }) => logged !== undefined)) return rankScripts(rows, asked, higherIsBetter)
   const measured = rows.filter(row => row.loss !== undefined)
   const haveAccuracy = measured.every(row => row.accuracy !== undefined)
@@ -44,11 +54,12 @@ export function rank(rows: readonly TrialRow[], asked?: Metric, higherIsBetter?:
   const byAccuracy = (a: TrialRow, b: TrialRow) => (metric === 'accuracy' ? b.accuracy! - a.accuracy! : 0)
   measured.sort((a, b) => b.round - a.round || byAccuracy(a, b) || a.loss! - b.loss! || a.trial - b.trial)
   const others = rows.filter(row => row.loss === undefined).sort((a, b) => a.trial - b.trial)
-  return { metric, ranked: [...measured, ...others] }
+  const isAccuracy = metric === 'accuracy'
+  return { metric, higherIsBetter: isAccuracy, ranked: [...measured, ...others], resultOf: row => (isAccuracy ? row.accuracy : row.loss) }
 }
 
 /** The default metric is the script's `job.score`, and otherwise its training loss. A trial without a finite value of it comes last. */
-function rankScripts(rows: readonly TrialRow[], asked?: Metric, higherIsBetter?: boolean): { metric: Metric; ranked: TrialRow[] } {
+function rankScripts(rows: readonly TrialRow[], asked?: Metric, higherIsBetter?: boolean): Ranking {
   const reported = rows.find(row => row.reported !== undefined)?.reported
   const metric = asked ?? reported?.name ?? TRAINING_LOSS
   const names = [...new Set([TRAINING_LOSS, ...rows.flatMap(({ logged = {} }) => Object.keys(logged))])]
@@ -56,14 +67,24 @@ function rankScripts(rows: readonly TrialRow[], asked?: Metric, higherIsBetter?:
     throw new InvalidParametersError(
       `the script has not logged '${metric}'${nearest(metric, names) || `; choose one of ${names.join(', ')}`}`
     )
-  const sign = (higherIsBetter ?? (metric === reported?.name && reported.higherIsBetter)) ? -1 : 1
   const scored = rows.map((row): TrialRow => {
     const score = metric === TRAINING_LOSS ? row.loss : row.logged?.[metric]
     return Number.isFinite(score) ? { ...row, score } : row
   })
+  return rankByScore(
+    scored,
+    metric,
+    higherIsBetter ?? (metric === reported?.name ? reported.higherIsBetter : directionOfName(metric) === true)
+  )
+}
+
+/** Sorts trials that have their scores already. */
+export function rankByScore(scored: readonly TrialRow[], metric: Metric, higherIsBetter: boolean): Ranking {
+  const sign = higherIsBetter ? -1 : 1
   const measured = scored.filter(row => row.score !== undefined)
   measured.sort((a, b) => b.round - a.round || sign * (a.score! - b.score!) || a.trial - b.trial)
-  return { metric, ranked: [...measured, ...scored.filter(row => row.score === undefined).sort((a, b) => a.trial - b.trial)] }
+  const others = scored.filter(row => row.score === undefined).sort((a, b) => a.trial - b.trial)
+  return { metric, higherIsBetter, ranked: [...measured, ...others], resultOf: row => row.score }
 }
 
 /** Formats trials as CSV. The columns of varied flags start with `param_`, because a flag may be called `loss` or `epochs` too. */

@@ -19,6 +19,15 @@ export type Dimension = { name: string; values: string[] } | { name: string; ran
 /** One value for each dimension, by name. */
 export type Point = Record<string, string>
 
+/** Whether a varied name is that of a seed, such as `seed`, `data_seed` or `env.SEED`. */
+export function isSeed(name: string): boolean {
+  return /(^|[._-])seed$/i.test(name)
+}
+
+export function withoutSeeds(point: Point): Point {
+  return Object.fromEntries(Object.entries(point).filter(([name]) => !isSeed(name)))
+}
+
 /** Parses `NAME=A,B,C`, `NAME=["A","B"]` or `NAME=SCALE:FROM..TO`. @throws InvalidParametersError */
 export function parseDimension(text: string): Dimension {
   const invalid = (problem: string) => new InvalidParametersError(`--vary ${text.slice(0, 100)}: ${problem}`)
@@ -59,9 +68,21 @@ export function gridPoints(dimensions: readonly Dimension[]): Point[] {
 
 /**
  * Draws distinct points at random (Bergstra and Bengio 2012). It returns fewer than `count` if it finds no more. A larger `count` gives the
- * same points first, so a search can be extended.
+ * same points first, so a search can be extended. Seeds that are listed beside other values are not drawn: each point runs with all of them.
+ *
+ * @throws InvalidParametersError if that gives too many trials
  */
 export function randomPoints(dimensions: readonly Dimension[], count: number, seed: number): Point[] {
+  const listed = dimensions.filter(dimension => 'values' in dimension && isSeed(dimension.name))
+  const others = dimensions.filter(dimension => !listed.includes(dimension))
+  if (others.length === 0) return drawPoints(dimensions, count, seed)
+  const seeds = gridPoints(listed)
+  if (count * seeds.length > MAX_TRIALS)
+    throw new InvalidParametersError(`${count} combinations with ${seeds.length} seeds are more than ${MAX_TRIALS} trials; lower --trials`)
+  return drawPoints(others, count, seed).flatMap(point => seeds.map(own => ({ ...point, ...own })))
+}
+
+function drawPoints(dimensions: readonly Dimension[], count: number, seed: number): Point[] {
   const generators = dimensions.map(({ name }) => createRng(seed).fork(name))
   const points = new Map<string, Point>()
   for (let draws = 0; points.size < count && draws < count * MAX_DRAWS_PER_TRIAL; draws++) {

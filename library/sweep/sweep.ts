@@ -1,16 +1,21 @@
 /**
  * Runs the trials of a hyperparameter search as jobs. Every decision follows from the trials and their stored results, so running the same
  * sweep again resumes it.
+ *
+ * A trial is a training job. If that refuses a script because gradmesh has no part in its loop, all trials run as plain Python would.
  */
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { JobRunner, type JobRunnerOptions, type JobTask } from '../../experiments/job-runner.ts'
 import type { JobSpec } from '../../node/service-types.ts'
-import { loopOf } from '../../training/spec/index.ts'
+import { isRefusedProgram, loopOf } from '../../training/spec/index.ts'
+import { plainSpecOf } from '../../training/torchrun/plain.ts'
 import { writeRunFile } from '../run-folder.ts'
 import type { Round } from './halving.ts'
 import { InputFiles } from './inputs.ts'
-import { type Metric, rank, type TrialRow, trialsCsv } from './results.ts'
+import { printedNames, scoreOf } from './plain-trials.ts'
+import { type Metric, rank, rankByScore, type TrialRow, trialsCsv } from './results.ts'
+import { type Setting, settingsCsv, settingsOf } from './seeds.ts'
 import type { Point } from './space.ts'
 import { hashOf, type TrialResult, TrialStore } from './trial-store.ts'
 
@@ -19,16 +24,32 @@ export interface Trial {
   values: Point
   /** The varied flags, as a user would type them. */
   flags: string
+  /** If seeds are varied: the same without those. */
+  setting?: string
   spec: JobSpec
 }
+
+type PlainScore = { name: Metric; higherIsBetter: boolean } | undefined
 
 export interface SweepOptions extends JobRunnerOptions {
   /** The absolute path of the output folder. */
   out: string
   rounds: readonly Round[]
   metric?: Metric
-  /** The direction of a script's metric. @default that of its `job.score`, and otherwise false */
+  /** The direction of a script's metric. @default that of its `job.score`, or else of its name, and otherwise false */
   higherIsBetter?: boolean
+  /** It is set for a script. */
+  plain?: {
+    /** Whether the trials run as plain Python would from the start. */
+    isKnown: boolean
+    /**
+     * Returns the metric of such trials, if the user has named one.
+     *
+     * @param refusal - the message with which a training job has refused the script
+     * @throws InvalidParametersError if this sweep needs training jobs
+     */
+    prepare(refusal?: string): PlainScore
+  }
   /** The start of each job's name. */
   name?: string
   date(): Date
@@ -42,11 +63,16 @@ export interface SweepOptions extends JobRunnerOptions {
 }
 
 export interface SweepResult {
-  metric: Metric
-  /** All trials, from best to worst. */
+  /** Plain scripts have one only if the user has named it. */
+  metric: Metric | undefined
+  /** All trials, from best to worst. With seeds, they are in the order of their numbers. */
   trials: TrialRow[]
-  /** The best of the trials that trained in full, if any did. */
+  /** The best of the trials that trained in full, if any did. A sweep over seeds has none. */
   best?: TrialRow
+  /** With seeds: the statistics of each combination of the other values, from best to worst. */
+  settings?: Setting[]
+  /** It is set if the trials have run as plain Python would, and has the names of the values that one of them has printed. */
+  printedNames?: string[]
   /** The path of `results.csv`. */
   csv: string
 }
@@ -76,6 +102,8 @@ class Sweep {
   readonly #keys: string[][] = []
   /** The latest outcome of each trial. */
   readonly #rows: TrialRow[] = []
+  /** It is set once the trials are known to run as plain Python would. */
+  #plain: { score: PlainScore } | undefined
 
   constructor(trials: readonly Trial[], options: SweepOptions, runner: JobRunner) {
     this.#trials = trials
@@ -85,7 +113,7 @@ class Sweep {
   }
 
   async run(): Promise<SweepResult> {
-    const { out, rounds, metric, higherIsBetter, signal } = this.#options
+    const { rounds, plain, signal } = this.#options
     for (const { spec } of this.#trials) {
       // These settings do not affect the result.
       const {
@@ -106,31 +134,73 @@ class Sweep {
       for (const { budget } of rounds) keys.push(hashOf({ ...settings, ...variables, ...gpus, ...budget }, files, keys.at(-1)))
       this.#keys.push(keys)
     }
-    await this.#runner.stopOthers(new Set(this.#keys.flat()), signal)
+    const plainKeys = plain === undefined ? [] : this.#keys.map(keys => hashOf('plain', keys[0]))
+    await this.#runner.stopOthers(new Set([...this.#keys.flat(), ...plainKeys]), signal)
 
+    let refusal: string | undefined
+    if (!plain?.isKnown && !plainKeys.some(key => this.#store.read(key) !== undefined)) {
+      try {
+        return await this.#runRounds()
+      } catch (error) {
+        if (plain === undefined || !(error instanceof InvalidParametersError && isRefusedProgram(error.message))) throw error
+        refusal = error.message
+        await this.#runner.stopOthers(new Set(plainKeys), signal)
+      }
+    }
+    this.#plain = { score: plain!.prepare(refusal) }
+    for (const [index, key] of plainKeys.entries()) this.#keys[index] = [key]
+    return await this.#runRounds()
+  }
+
+  async #runRounds(): Promise<SweepResult> {
+    const { rounds } = this.#options
     let candidates = [...this.#trials.keys()]
     for (const [round, { trials: size }] of rounds.entries()) {
       let ended: TrialRow[] = []
       // A high learning rate can lead at first and diverge later. If all the chosen trials do, the next best ones take their place.
       while (candidates.length > 0 && ended.every(row => row.state === 'diverged'))
         ended = await this.#train(candidates.splice(0, size), round)
-      candidates = rank(ended, metric, higherIsBetter).ranked.flatMap(row => (row.state === 'done' ? [row.trial - 1] : []))
+      candidates = this.#rank(ended).ranked.flatMap(row => (row.state === 'done' ? [row.trial - 1] : []))
     }
 
+    return await this.#conclude()
+  }
+
+  #rank(rows: readonly TrialRow[]) {
+    if (this.#plain === undefined) return rank(rows, this.#options.metric, this.#options.higherIsBetter)
+    const { name = '', higherIsBetter = false } = this.#plain.score ?? {}
+    return rankByScore(rows, name, higherIsBetter)
+  }
+
+  async #conclude(): Promise<SweepResult> {
+    const { out, rounds } = this.#options
     const rows = this.#rows.map((row): TrialRow => (row.state === 'done' && row.round < rounds.length ? { ...row, state: 'pruned' } : row))
-    const { metric: used, ranked } = rank(rows, metric, higherIsBetter)
-    const csv = join(out, 'results.csv')
-    writeRunFile(csv, [trialsCsv(ranked)])
-    return { metric: used, trials: ranked, best: ranked.find(row => row.state === 'done'), csv }
+    const ranking = this.#rank(rows)
+    const metric = ranking.metric || undefined
+    const hasSeeds = this.#trials[0].setting !== undefined
+    const trials = hasSeeds ? ranking.ranked.toSorted((a, b) => a.trial - b.trial) : ranking.ranked
+    const result: SweepResult = { metric, trials, csv: join(out, 'results.csv') }
+    writeRunFile(result.csv, [trialsCsv(trials)])
+    if (!hasSeeds) result.best = trials.find(row => row.state === 'done' && (this.#plain === undefined || row.score !== undefined))
+    else if (metric !== undefined) {
+      result.settings = settingsOf(ranking, row => this.#trials[row.trial - 1].setting!)
+      writeRunFile(join(out, 'means.csv'), [settingsCsv(result.settings)])
+    }
+    if (this.#plain !== undefined) {
+      const [key] = this.#keys[(trials.find(row => row.state === 'done') ?? trials[0]).trial - 1]
+      result.printedNames = await printedNames(this.#store.folderOf(key), this.#store.read(key)?.printed ?? [])
+    }
+    return result
   }
 
   /** Trains the trials with these indices to the end of a round, unless their results are stored. */
   async #train(indices: number[], round: number): Promise<TrialRow[]> {
-    const missing = indices.filter(index => {
+    const missing: number[] = []
+    for (const index of indices) {
       const stored = this.#store.read(this.#keys[index][round])
-      if (stored !== undefined) this.#record(index, round, stored)
-      return stored === undefined
-    })
+      if (stored === undefined) missing.push(index)
+      else await this.#record(index, round, stored)
+    }
     this.#options.onRound?.({ round: round + 1, trials: indices.length, stored: indices.length - missing.length })
     const tasks = missing.map(index => this.#task(index, round))
     await this.#runner.run(tasks, this.#options.signal)
@@ -147,15 +217,13 @@ class Sweep {
       if (checkpoint === undefined) warn(`the checkpoint of trial ${trial} is missing, so it trains from the start`)
       else spec.resume = checkpoint
     }
-    const end = (result: TrialResult) => {
-      const row = this.#record(index, round, result)
-      onEnd?.(row)
-    }
+    const end = (row: TrialRow) => onEnd?.(row)
+    const plainSpec = this.#plain && { ...plainSpecOf(spec), score: this.#plain.score }
     let problem: string | undefined
     return {
       key: keys[round],
       label: `${name.slice(0, 32)} trial ${trial}${rounds.length > 1 ? ` round ${round + 1}` : ''}`,
-      spec,
+      spec: (plainSpec as JobTask['spec'] | undefined) ?? spec,
       check: async ({ data }) => {
         const changed = await this.#inputs.changed(spec)
         if (changed !== undefined)
@@ -167,16 +235,31 @@ class Sweep {
       onStart: (job, adopted) => onStart?.({ trial, round: round + 1, job, adopted }),
       collect: async (job, signal) => {
         const source = { service, job, spec, date: date(), previous: keys[round - 1] }
-        end(await this.#store.collect(keys[round], source, { signal, warn }))
+        const result = plainSpec
+          ? await this.#store.collectPlain(keys[round], service, job, { signal, warn })
+          : await this.#store.collect(keys[round], source, { signal, warn })
+        // A job that has had to wait for a device is checked after its submission.
+        if (!plainSpec && isRefusedProgram(result.message) && this.#rows.every(row => row.state === 'failed'))
+          throw new InvalidParametersError(result.message!)
+        end(await this.#record(index, round, result))
       },
       onError: (error, job) => {
         if (problem !== undefined || (job === undefined && index === 0 && round === 0)) throw error
-        end({ state: 'failed', job, message: error.message })
+        end(this.#setRow(index, round, { state: 'failed', job, message: error.message }))
       }
     }
   }
 
-  #record(index: number, round: number, { state, job, model, message, checkpoint: _, ...measured }: TrialResult): TrialRow {
+  async #record(index: number, round: number, { printed, ...result }: TrialResult): Promise<TrialRow> {
+    const metric = this.#plain?.score?.name
+    const score = printed && metric !== undefined ? await scoreOf(this.#store.folderOf(this.#keys[index][0]), printed, metric) : undefined
+    if (score === undefined) return this.#setRow(index, round, result)
+    if (Number.isFinite(score)) return this.#setRow(index, round, { ...result, score })
+    return this.#setRow(index, round, { ...result, state: 'diverged', message: `its last ${metric} is ${score}` })
+  }
+
+  #setRow(index: number, round: number, result: TrialResult & Pick<TrialRow, 'score'>): TrialRow {
+    const { state, job, model, message, checkpoint: _, ...measured } = result
     const { flags, values, spec } = this.#trials[index]
     const { epochs, steps } = { ...spec, ...this.#options.rounds[round].budget }
     const length = steps === undefined ? !loopOf(spec).plansEpochs && { epochs } : { steps }

@@ -1,10 +1,12 @@
 import { createHash } from 'node:crypto'
-import { existsSync, readFileSync, rmSync } from 'node:fs'
+import { existsSync, mkdirSync, readFileSync, rmSync } from 'node:fs'
 import { join, relative } from 'node:path'
 import { checkFormatVersion, UnreachableError } from '../../common/index.ts'
+import { RUN_FOLDERS } from '../../files/index.ts'
 import { isFinal, type JobSpec, type NodeService } from '../../node/service-types.ts'
 import { causeOf, foundSettings, isDivergence, loopOf } from '../../training/spec/index.ts'
 import { RunFolder, writeRunFile } from '../run-folder.ts'
+import { collectPlain } from './plain-trials.ts'
 
 const FORMAT_VERSION = 1
 const RESULT = 'trial.json'
@@ -20,6 +22,8 @@ export interface TrialResult {
   /** For a script: the last of each value that it has logged, and which of them it has passed to `job.score`. */
   logged?: Record<string, number>
   reported?: { name: string; higherIsBetter: boolean }
+  /** For a script that has run as plain Python would: the names of its logs, of which the last one has the end of its output. */
+  printed?: string[]
   /** The paths of the model and of the last checkpoint, relative to the run folder. */
   model?: string
   checkpoint?: string
@@ -63,7 +67,8 @@ export class TrialStore {
     }
     const { formatVersion, ...result } = stored
     checkFormatVersion(path, formatVersion, FORMAT_VERSION)
-    return result.state === 'diverged' || (result.state === 'done' && (typeof result.loss === 'number' || result.logged !== undefined))
+    return result.state === 'diverged' ||
+      (result.state === 'done' && (typeof result.loss === 'number' || (result.logged ?? result.printed) !== undefined))
       ? result
       : undefined
   }
@@ -111,10 +116,24 @@ export class TrialStore {
         if (loopOf(spec).scoresModel) result.logged = { ...before?.logged, ...Object.fromEntries(logged) }
         if (score !== undefined) result.reported = { name: score.name, higherIsBetter: score.higherIsBetter }
       }
-      writeRunFile(join(path, RESULT), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...result })}\n`])
-      return result
+      return this.#complete(key, result)
     } finally {
       folder.close()
     }
+  }
+
+  /** Like {@link collect}, for a script that runs as plain Python would. */
+  async collectPlain(key: string, service: NodeService, job: string, options: Parameters<typeof collectPlain>[3]): Promise<TrialResult> {
+    const path = this.folderOf(key)
+    rmSync(path, { recursive: true, force: true })
+    // This folder marks a run's, which does not travel with the later trials if it is in their project.
+    mkdirSync(join(path, RUN_FOLDERS.project), { recursive: true })
+    const result = await collectPlain(service, job, path, options)
+    return result.state === 'failed' ? result : this.#complete(key, result)
+  }
+
+  #complete(key: string, result: TrialResult): TrialResult {
+    writeRunFile(join(this.folderOf(key), RESULT), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...result })}\n`])
+    return result
   }
 }

@@ -106,7 +106,7 @@ export const RECORD_KEYS = new Map(
     run: 'run label delay seed lr purpose time? accuracy? error?',
     report: 'path reading failed',
     started: 'job adopted trial? round? run?',
-    trial: 'trial state flags values round epochs? steps? loss? accuracy? logged? reported? job? out? model? message?',
-    sweep: 'metric trials best csv failed'
+    trial: 'trial state flags values round epochs? steps? loss? accuracy? logged? reported? score? job? out? model? message?',
+    sweep: 'metric trials best settings? csv failed'
   }).map(([type, keys]) => [type, keys.split(' ')])
 )

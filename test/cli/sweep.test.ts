@@ -58,6 +58,25 @@ t.test('a grid runs one job per combination, and reports the table, the best fla
   t.equal(readFileSync(best.model, 'utf8'), 'a model')
 })
 
+t.test('a sweep over seeds reports the mean and the deviation of each setting, and no best trial', async t => {
+  const { world, mesh, sweep } = await machine(t)
+  // The luckiest trial has the worse rate, and the best mean lacks a seed that has diverged.
+  const accuracies: Record<number, number[]> = { 1: [0.1, 0.2, 0.9], 2: [0.5, 0.6, 0.7], 3: [0.8, 0.8] }
+  mesh.outcome = ({ lr, seed }) => {
+    const accuracy = accuracies[lr][seed - 1]
+    return accuracy === undefined ? { state: 'failed', message: divergenceMessage(9, 'NaN') } : { state: 'done', loss: 1, accuracy }
+  }
+  t.equal(await sweep('--vary', 'lr=1,2,3', '--vary', 'seed=1,2,3'), 0, world.stderr.text)
+  t.match(
+    world.stdout.text,
+    /\n2 +60.00 % +10.00 % +3\n1 +40.00 % +43.59 % +3\n3 +80.00 % +0.00 % +2 of 3\n\nflags of the best mean: --lr 2\n/
+  )
+  t.notMatch(world.stdout.text, /best by/)
+
+  t.equal(await sweep('--vary', 'lr=1,2,3', '--vary', 'seed=1,2', '--trials', '2', '--json'), 0)
+  t.match(world.stdout.records.at(-1), { best: null, trials: { length: 4 }, settings: [{ seeds: 2 }, { seeds: 2 }] })
+})
+
 t.test('halving continues the best trials from their checkpoints', async t => {
   const { world, mesh, sweep } = await machine(t)
   t.equal(await sweep('--vary', 'lr=0.001,0.02,0.1,5', '--epochs', '4', '--halving', '2', '--json'), 0, world.stderr.text)

@@ -65,6 +65,27 @@ export function resumeFlags(cause: string | undefined, spec: { lr: number; scrip
   return `${spec.shareData ? ' --share-data' : ''}${isDivergence(cause) ? ` --lr ${Number((spec.lr / 10).toPrecision(6))}` : ''}`
 }
 
+/** The advice with which python/gradmesh_engine/wording.py ends the refusal of a program, and the page that explains its port. */
+const OTHER_COMMANDS = /(;|, or) use mesh python\b.*?(?:\((docs\/train\/\w+\.md)\))?$/
+
+/** Whether a training job has refused a program that plain Python would run. */
+export function isRefusedProgram(message: string | undefined): boolean {
+  return OTHER_COMMANDS.test(message?.split('\n')[0] ?? '')
+}
+
+/**
+ * Rewrites such a refusal for a command whose work `mesh python` cannot do.
+ *
+ * @param advice - a sentence that ends with the port. It is left out if the refusal has a remedy of its own.
+ */
+export function withPortAdvice(message: string, advice: string): string {
+  if (!isRefusedProgram(message)) return message
+  const [first] = message.split('\n')
+  return first!.replace(OTHER_COMMANDS, (_, joint, page = 'docs/train/attach.md') =>
+    joint === ';' || first!.includes(' ended without ') ? `; ${advice} (${page})` : ''
+  )
+}
+
 /** The end of the error of a script that cannot continue its unfinished epoch. The command adds a checkpoint that is before it. */
 export const UNDO_CHANGE = 'undo that change, or start a new run'
 

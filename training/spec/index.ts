@@ -8,7 +8,7 @@ export { defaultOptimizer, type OptimizerSpec, optimizerNames, parseOptimizer, s
 export type { FabricChoice } from '../platform/bulk-ports.ts'
 export { checkFlagsApply, kindOf, withoutInapplicable } from './applicable.ts'
 export { type EffectiveSettings, effectiveSettings, type FoundSettings, foundSettings } from './effective-settings.ts'
-export { causeOf, isDivergence, resumeFlags, UNDO_CHANGE, withResumeAdvice } from './failure-message.ts'
+export { causeOf, isDivergence, isRefusedProgram, resumeFlags, UNDO_CHANGE, withPortAdvice, withResumeAdvice } from './failure-message.ts'
 export type * from './job-service.ts'
 export { loopOf } from './loop-owner.ts'
 export * from './options/index.ts'

@@ -45,7 +45,13 @@ export function spreadKind(
       return { spec: withoutSecrets(spec), inputs: await submission.addInputs(names) }
     },
     // A trainer holds nothing that the script lacks.
-    describe: record => ({ epochSize: 0, inputs: record.inputs, idles: true, saving: 'on request', firstSlot: ownSlotOf(record) }),
+    describe: record => ({
+      epochSize: 0,
+      inputs: record.inputs,
+      idles: true,
+      saving: 'on request',
+      ...(record.spec.scriptJob === undefined ? { firstSlot: ownSlotOf(record) } : { barredSlot: ownSlotOf(record) })
+    }),
     launch({ spec }, device) {
       const gpu = device.kind === 'gpu' ? device.uuid : undefined
       return { argument: { ...network, python: interpreter(spec), gpu } satisfies Partial<SpreadInit>, env: pinnedTo(device) }

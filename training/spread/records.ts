@@ -15,6 +15,7 @@ export const specSchema = z.strictObject({
   pythonVersion: z.string().regex(/^\d{1,2}\.\d{1,3}$/),
   // The records that 0.9.0 has stored have none.
   release: z.string().max(64).default('0.9.0 or earlier'),
+  scriptJob: z.string().max(64).optional(),
   link: z.string().regex(/^\w{1,128}$/),
   ownDevice: z.string().max(64).optional()
 })

@@ -21,6 +21,8 @@ export interface SpreadSpec extends CommonSpec, Pick<EnvironmentSpec, 'env' | 'r
   link: string
   /** The device of the submitting node on which the script itself computes. The job reserves it, and starts no trainer there. */
   ownDevice?: string | undefined
+  /** Under `--detach`, the job that runs the script. That one holds `ownDevice`, so this job leaves the device alone. */
+  scriptJob?: string | undefined
 }
 
 export function isSpreadJob<Status extends AnyJobStatus>(status: Status): status is Status & { spec: SpreadSpec } {

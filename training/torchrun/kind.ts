@@ -1,6 +1,6 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { MAX_TRAINERS } from '../../common/index.ts'
+import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { specDefaults, withoutImplied } from '../../common/options/index.ts'
 import { scriptFolders } from '../../files/index.ts'
 import { type EnvironmentSpec, emptyPlaces } from '../../files/projects/index.ts'
@@ -61,6 +61,8 @@ export function scriptKind(
       const { nnodes, nprocPerNode } = spec
       const [least, most] = nprocPerNode === 'auto' ? [1, MAX_TRAINERS] : [nprocPerNode, nprocPerNode]
       const [min, max] = [nnodes.min * least, nnodes.max * most].map(count => Math.min(count, MAX_TRAINERS)) as [number, number]
+      if (spec.isPlain ? max > 1 : spec.spread !== undefined)
+        throw new InvalidParametersError('isPlain needs one process, and spread needs isPlain')
       const trainers = min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max }
       return { ...spec, trainers, ...(!allowsOtherSizes(given) && { keepsSize: true }) }
     },
@@ -78,6 +80,7 @@ export function scriptKind(
       inputs,
       idles: true,
       runsScript: true,
+      awaitsCopy: spec.isPlain && !spec.privateFolder,
       saving: 'by itself',
       // Two branches might write to one shared disk, so `auto` waits.
       generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true, mayBranch: spec.onSplit === 'continue' }

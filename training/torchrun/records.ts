@@ -1,7 +1,8 @@
 import { z } from 'zod'
+import { MAX_TRAINERS } from '../../common/index.ts'
 import { specShape } from '../../common/options/index.ts'
 import { environmentShape } from '../../files/projects/index.ts'
-import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields } from '../../jobs/records.ts'
+import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields, MAX_SCORE_NAME } from '../../jobs/records.ts'
 import { scriptOptions } from './types.ts'
 
 /** The input that holds the folder of `--resume`. */
@@ -26,6 +27,13 @@ export const submittedSchema = z.strictObject({
     .array(text)
     .refine(args => Buffer.byteLength(args.join(' ')) <= MAX_ARGUMENT_BYTES, `they may have at most ${MAX_ARGUMENT_BYTES} bytes`)
     .default([]),
+  isPlain: z.literal(true).optional(),
+  privateFolder: z.literal(true).optional(),
+  score: z.strictObject({ name: z.string().min(1).max(MAX_SCORE_NAME), higherIsBetter: z.boolean() }).optional(),
+  spread: z
+    .strictObject({ trainers: z.int().min(2).max(MAX_TRAINERS), localBatchNorm: z.boolean(), idle: z.int().positive() })
+    .partial()
+    .optional(),
   ...environmentShape(z)
 })
 

@@ -49,6 +49,12 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
 }
 
 function checkSizes(spec: Spec, { devices = [] }: Submission): void {
+  const { trainers = 0 } = spec.spread ?? {}
+  if (trainers > devices.length && !spec.wait) {
+    throw new InvalidParametersError(
+      `${trainers} trainers need as many devices, but this mesh has ${devices.length}; add nodes with mesh join, ask for fewer, or pass --wait`
+    )
+  }
   const rules = describeSizeRules(spec)
   if (rules === '' || spec.wait) return
   const counts = Array.from(Map.groupBy(devices, ({ node }) => node).values(), own => own.length)

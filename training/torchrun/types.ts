@@ -117,6 +117,14 @@ export interface ScriptSpec extends Omit<CommonSpec, 'trainers'>, EnvironmentSpe
   /** The script's path in that folder, the name of an installed command or, with `module`, that of a module. */
   script: string
   args?: string[]
+  /** Whether the job's one process runs as under plain Python, without torchrun's variables and placeholders. @internal */
+  isPlain?: true
+  /** Whether the script is a trial, which changes neither the project nor any other place. @internal */
+  privateFolder?: true
+  /** The value that becomes the job's score: a name that the script prints, or `FILE:KEY`. @internal */
+  score?: { name: string; higherIsBetter: boolean }
+  /** With it, the mesh's other devices compute rows of the script's calls. The fields are flags of `mesh python`. @internal */
+  spread?: { trainers?: number | undefined; localBatchNorm?: boolean | undefined; idle?: number | undefined }
 }
 
 export function isTorchrunJob<Status extends AnyJobStatus>(status: Status): status is Status & { spec: ScriptSpec } {

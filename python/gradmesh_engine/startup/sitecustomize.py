@@ -14,7 +14,7 @@ VARIABLE = "GRADMESH_WRITES"
 LAUNCHER_VARIABLE = "GRADMESH_LAUNCHER"
 # files/submitted_code.py sets it for all child processes of a script.
 COPY_VARIABLE = "GRADMESH_PROJECT_COPY"
-# cli/commands/python.ts sets it for the script of `mesh python`, which is not a process of a node.
+# cli/commands/python.ts sets it for the script of `mesh python`, and training/torchrun/worker/spread.ts under `--detach`.
 SPREAD_VARIABLE = "GRADMESH_SPREAD"
 # The script may import a copy of the package that pip has installed, which may be of another release.
 PACKAGE = "_gradmesh_engine"
@@ -31,6 +31,8 @@ def watch_script() -> None:
     settings = json.loads(os.environ[VARIABLE])
     writes = importlib.import_module(f"{PACKAGE}.files.writes").Writes(settings["journal"], settings["folders"], sys.argv[1:])
     writes.install()
+    if settings.get("is_trial"):
+        writes.make_overlay().open(is_starting=False)
     # Python would not search the project's top folder, so that must not hide an installed package.
     sys.path.append(settings["folders"][0])
     if "barriers" in settings:
@@ -41,12 +43,11 @@ def watch_script() -> None:
         importlib.import_module(f"{PACKAGE}.compat.ranks").install(**settings["world"])
 
 
-def spread_script(text: str) -> None:
-    """Gives the script the environment of plain Python, and starts its job."""
-    settings = json.loads(text)
+def restore_terminal_process(settings: "dict[str, object]") -> None:
+    """Gives a script that `mesh python` has started the environment and the signals of plain Python."""
     os.environ.pop("PYTHONPATH")
     if "pythonPath" in settings:
-        os.environ["PYTHONPATH"] = settings["pythonPath"]
+        os.environ["PYTHONPATH"] = str(settings["pythonPath"])
     signal = importlib.import_module("signal")
     if settings["hasLauncher"]:
         # An older Node.js stays as the parent. The user knows only its process id, so killing that must kill the script.
@@ -55,9 +56,18 @@ def spread_script(text: str) -> None:
             os.environ.pop(name, None)
     if settings["ignoresHangups"]:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
+
+
+def spread_script(text: str, is_on_node: bool) -> None:
+    """Starts the job that computes rows for the script."""
+    settings = json.loads(text)
+    if not is_on_node:
+        restore_terminal_process(settings)
     if sys.version_info < (3, 14):
         print("mesh: the script runs alone, because dividing its calls needs Python 3.14 or newer", file=sys.stderr)
-    else:
+        return
+    # The link is not one of the script's programs, for which a job would copy files.
+    with importlib.import_module(f"{PACKAGE}.files.audit").own_work():
         importlib.import_module(f"{PACKAGE}.spread.host.session").start_for_command(settings)
 
 
@@ -65,8 +75,9 @@ def main() -> None:
     folder = os.path.dirname(os.path.abspath(__file__))
     sys.path[:] = [entry for entry in sys.path if entry != folder]
     spread_settings = os.environ.pop(SPREAD_VARIABLE, None)
+    is_on_node = spread_settings is None or "isOnNode" in json.loads(spread_settings)
     # The script may start an older Python too.
-    if spread_settings is None and sys.hexversion >= 0x03090000:
+    if is_on_node and sys.hexversion >= 0x03090000:
         add_package(os.path.dirname(folder))
         # A script must also run if its temporary folder is full.
         with contextlib.suppress(OSError):
@@ -84,8 +95,9 @@ def main() -> None:
         hidden.loader.exec_module(sys.modules["sitecustomize"])
     # This comes last, so that no other import hook hides its own.
     if spread_settings is not None:
-        add_package(os.path.dirname(folder))
-        spread_script(spread_settings)
+        if PACKAGE not in sys.modules:
+            add_package(os.path.dirname(folder))
+        spread_script(spread_settings, is_on_node)
 
 
 main()

@@ -7,5 +7,6 @@ export { FATAL_ERROR, type Log, PythonOutput, RANK_PREFIX, TRACEBACK } from './o
 export { checkOwnDataOptions, type OwnDataInfo, ownDataset, samplesOf } from './own-data.ts'
 export { type PythonProcess, processInitOf } from './process.ts'
 export type { ModuleArgument, Predict } from './schema.ts'
+export { readScriptCode } from './script-imports.ts'
 export { Staging } from './shared-memory.ts'
 export { findProgram, readSource, sourceFilesOf } from './source.ts'

@@ -26,6 +26,7 @@ export interface PythonOutputInit {
   log?: Log | undefined
   /** For a script: receives all lines, and those for the log in place of `log`. */
   script?: ScriptOutput | undefined
+  onLine?: ((line: string) => void) | undefined
   /** Replaces secrets. The streams have none, unless colour codes stand inside one. */
   mask?: (text: string) => string
 }
@@ -100,6 +101,7 @@ export class PythonOutput {
   #add(lines: PrintedLine[]): void {
     const { script } = this.#init
     const spans = script?.keep(lines.map(line => line.coloured)) ?? []
+    for (const { plain } of lines) this.#init.onLine?.(plain)
     const filled = lines.filter(line => line.plain.trim() !== '')
     this.#tail = [...this.#tail, ...filled.slice(-TAIL_LINES).map(line => shorten(line).plain)].slice(-TAIL_LINES)
     this.#showProgress()

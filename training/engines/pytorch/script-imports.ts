@@ -1,7 +1,7 @@
-/** Finds out from their text whether a script, or a file of its project that it imports, imports gradmesh. */
+/** Follows a script's imports through the text of its project's files. */
 import { readFile } from 'node:fs/promises'
-import { posix } from 'node:path'
-import { unreadable } from '../../../files/projects/index.ts'
+import { basename, posix, relative } from 'node:path'
+import { listProject, unreadable } from '../../../files/projects/index.ts'
 import { runsModule } from '../../names/pytorch.ts'
 
 const IMPORT = /(?:^|[;:])[ \t]*(?:from[ \t]+(\.*)[ \t]*([\p{L}\p{N}_.]*)[ \t]+)?import[ \t]+(\([^)]*\)|(?:\\\r?\n|[^\n#;])*)/gmu
@@ -33,6 +33,34 @@ export async function importsGradmesh(
   script: string,
   entries: readonly { type: string; path: string }[]
 ): Promise<boolean> {
+  for await (const code of reachedCode(project, script, entries))
+    if (importsIn(code).some(({ level, path }) => level === 0 && path[0] === 'gradmesh')) return true
+  return false
+}
+
+/**
+ * Returns the text of a script and of the project's files that it imports. It is undefined if the project does not have the script, or
+ * cannot be read, which the submission reports.
+ *
+ * @param script.model - the script's absolute path, or the name of a module or a command
+ */
+export async function readScriptCode(script: {
+  model: string
+  project: string
+  share?: string[] | undefined
+}): Promise<string | undefined> {
+  const { model, project, share } = script
+  const file = runsModule(model) ? basename(model) : relative(project, model)
+  const texts: string[] = []
+  try {
+    for await (const code of reachedCode(project, file, await listProject(project, { shared: share }))) texts.push(code)
+  } catch {
+    return undefined
+  }
+  return texts.length === 0 ? undefined : texts.join('\n')
+}
+
+async function* reachedCode(project: string, script: string, entries: readonly { type: string; path: string }[]): AsyncGenerator<string> {
   const files = new Set(entries.filter(({ type, path }) => type === 'file' && path.endsWith('.py')).map(({ path }) => path))
   const isFile = !runsModule(script)
   // An editable installation makes the packages in `src` importable.
@@ -45,10 +73,9 @@ export async function importsGradmesh(
   const reached = new Set(isFile ? [script] : script.startsWith('-m ') ? filesOf(roots, [...script.slice(3).split('.'), '__main__']) : [])
   for (const file of reached) {
     const code = await readFile(posix.join(project, file), 'utf8').catch(unreadable)
+    yield code
     for (const { level, path } of importsIn(code)) {
-      if (level === 0 && path[0] === 'gradmesh') return true
       for (const found of filesOf(level === 0 ? roots : [posix.join(file, '../'.repeat(level))], path)) reached.add(found)
     }
   }
-  return false
 }

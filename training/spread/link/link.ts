@@ -130,7 +130,7 @@ export class Link {
     const identity = createIdentity()
     const ownDevice = opened.ownDevice(this.#gpu)
     const { trainers, spec } = this.#init
-    const devices = trainers === undefined ? 'all' : trainers - Number(ownDevice === undefined)
+    const devices = trainers === undefined ? 'all' : trainers - Number(ownDevice === undefined || spec.scriptJob !== undefined)
     const fields = {
       kind: SPREAD_KIND,
       trainers: devices,

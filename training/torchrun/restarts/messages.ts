@@ -13,8 +13,11 @@ export const NOT_KNOWN_TO_RESUME =
   'the script is not known to continue from what it saves, so it is not restarted when a machine returns; ' +
   "in the next job, name its flag with --restart-arg, or if it needs none, pass --restart-arg='{saved:PATH}'"
 
-export function describeExit({ rank, code, signal, lastError, overLimit }: Exit & { rank: { rank: number; node: string } }): string {
-  const who = `rank ${rank.rank} on ${rank.node}`
+export function describeExit(
+  { rank, code, signal, lastError, overLimit }: Exit & { rank: { rank: number; node: string } },
+  isPlain = false
+): string {
+  const who = `${isPlain ? 'the script' : `rank ${rank.rank}`} on ${rank.node}`
   if (overLimit !== undefined) return `${who} ${overLimit}`
   if (signal === 'SIGKILL') return `${who} was killed with SIGKILL, for example because memory ran out`
   return `${who} ${signal === null ? `exited with code ${code}` : `was killed with ${signal}`}${lastError && `: ${lastError}`}`

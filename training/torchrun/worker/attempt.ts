@@ -27,6 +27,7 @@ import { SETTLE_TIMEOUT_MS } from './rank-calls.ts'
 import type { RankFiles } from './rank-files.ts'
 import { numbered, type Rank } from './ranks-core.ts'
 import { probeHosts, type ReservedPort, reservePort } from './routes.ts'
+import type { ScoreWatch } from './score-watch.ts'
 import { ScriptProcess } from './script-process.ts'
 
 /** How often, and at which interval, a node asks for a snapshot of which it has not heard yet. */
@@ -50,6 +51,7 @@ export interface AttemptInit {
   /** Returns the local path of a snapshot, which the node fetches if necessary. */
   locate(snapshot: string): Promise<string>
   output: ScriptOutput
+  score: ScoreWatch
   onFullDisk(cause: string): void
 }
 
@@ -137,9 +139,11 @@ export class Attempt {
     this.#port?.release()
     this.counts = start.counts
     const command = commandOf(record, worker, project, { ranks, self, start, checkpointFolder: this.#folder.path, files })
-    output.rank = self.rank
+    if (!record.spec.isPlain) output.rank = self.rank
     output.isMain = self.rank === 0
-    this.#process ??= new ScriptProcess({ ...command, output }, exit => this.#isAbrupt(exit))
+    this.#process ??= new ScriptProcess({ ...command, output, onLine: line => this.#init.score.notePrinted(line) }, exit =>
+      this.#isAbrupt(exit)
+    )
   }
 
   async poll({ folder, isUrgent, notes }: Request<'poll'>): Promise<Polled> {

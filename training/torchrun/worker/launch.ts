@@ -13,27 +13,32 @@ import type { RankFiles } from './rank-files.ts'
 import { type Rank, rankEnvironment, worldOf } from './ranks-core.ts'
 import { interfaceOf } from './routes.ts'
 import type { ScriptProcessInit } from './script-process.ts'
+import { spreadVariable } from './spread.ts'
 
 /** A job's project on this node, and the Python that runs it. */
 export type Project = PrivateFolder & JobPython
 
 export function commandOf(
   record: ScriptRecord,
-  { gpus, threads }: ScriptInit,
+  { gpus, threads, folder: jobFolder }: ScriptInit,
   project: Project,
   place: { ranks: readonly Rank[]; self: Rank; start: Start; checkpointFolder: string; files: RankFiles }
 ): Omit<ScriptProcessInit, 'output'> {
-  const { perNode = false } = record.spec
+  const { perNode = false, isPlain, privateFolder } = record.spec
   const { cwd, journal, python, env, folder, memory } = project
   const { ranks, self, start, files } = place
   const world = worldOf(ranks, self, start)
-  const args = withLocalPaths([...record.spec.args, ...start.restartArgs], project).map(argument => withWorld(argument, world))
+  const given = withLocalPaths([...record.spec.args, ...start.restartArgs], project)
+  const args = isPlain ? given : given.map(argument => withWorld(argument, world))
   // python/gradmesh_engine/startup/sitecustomize.py reads this.
   const writes = {
     journal,
     folders: [cwd, place.checkpointFolder],
     ...(ranks.some(({ node }) => node !== self.node) && { barriers: files.barriers }),
-    world: { size: ranks.length, per_node: perNode, report: files.reportOf(self.rank), is_told_rank: isToldRank(record.spec, cwd) }
+    ...(privateFolder && { is_trial: true }),
+    ...(!isPlain && {
+      world: { size: ranks.length, per_node: perNode, report: files.reportOf(self.rank), is_told_rank: isToldRank(record.spec, cwd) }
+    })
   }
   // A script selects its GPU by its local rank, so it sees those of all ranks on its node.
   const devices = ranks.filter(({ node }) => node === self.node).map(({ node, slot }) => slot.slice(node.length + 1))
@@ -58,7 +63,7 @@ export function commandOf(
     defaults,
     env: {
       ...env,
-      ...rankEnvironment(record, world, self, start),
+      ...(isPlain ? spreadVariable(record, jobFolder, devices[0]!) : rankEnvironment(record, world, self, start)),
       // The programs of the interpreter's environment, such as ninja, are found as if that had been activated.
       ...(isAbsolute(python) && { PATH: prepend(dirname(python), 'PATH') }),
       GRADMESH_WRITES: JSON.stringify(writes),

@@ -134,7 +134,7 @@ export class Leader {
   /** Returns the failure, unless the way in which the job has restarted the script may have caused it. */
   #judge(exit: Exclude<Outcome, 'succeeded' | undefined>): string | undefined {
     const { log } = this.#init
-    const [failure, size] = [describeExit(exit), this.#ranks.length]
+    const [failure, size] = [describeExit(exit, this.#init.record.spec.isPlain), this.#ranks.length]
     if (this.#doubt === 'open' && exit.lastError.startsWith('FileNotFoundError')) {
       this.#doubt = 'confirmed'
       log('warn', failure)
@@ -178,7 +178,10 @@ export class Leader {
     const counts = { ...next, sizes: this.#sizes }
     const processes = record.spec.perNode ? nodes : ranks
     const found = restored[0]!.length === 0 ? '' : `, with ${describeFiles(restored[0]!)} in ${CHECKPOINT_VARIABLE}`
-    log('info', `starting ${counted(processes.length, 'process', 'processes')} on ${counted(nodes.length, 'node')}${found}`)
+    const what = record.spec.isPlain
+      ? `the script on ${nodes[0]!.node}`
+      : `${counted(processes.length, 'process', 'processes')} on ${counted(nodes.length, 'node')}`
+    log('info', `starting ${what}${found}`)
     this.#reportChanges(prepared, counts, performance.now() - preparedAt)
     const start: Start = { cluster, counts, trainers: ranks.map(rank => rank.trainer), restartArgs: this.#restartArgs(counts) }
     const saves = new Saves(record.spec, files, counts)

@@ -13,6 +13,8 @@ const TEARDOWN_MS = 10_000
 
 export interface ScriptProcessInit extends JobProcessInit {
   output: ScriptOutput
+  /** Gets every line that the script prints, also those that the job's log leaves out. */
+  onLine?(line: string): void
 }
 
 /** One rank of a script. Neither it nor the processes that it starts outlive this process. */
@@ -23,9 +25,9 @@ export class ScriptProcess {
   readonly #ended: Promise<Exit>
 
   /** @param isAbrupt - decides `Exit.isAbrupt` */
-  constructor({ output, ...init }: ScriptProcessInit, isAbrupt: (exit: Exit) => Promise<boolean>) {
+  constructor({ output, onLine, ...init }: ScriptProcessInit, isAbrupt: (exit: Exit) => Promise<boolean>) {
     this.#child = new JobProcess(init)
-    this.#ended = this.#watch(output).then(async exit => (this.exit = { ...exit, isAbrupt: await isAbrupt(exit) }))
+    this.#ended = this.#watch(output, onLine).then(async exit => (this.exit = { ...exit, isAbrupt: await isAbrupt(exit) }))
   }
 
   /** Sends SIGTERM, and SIGKILL if the script has not ended after {@link STOP_GRACE_MS}. */
@@ -35,9 +37,9 @@ export class ScriptProcess {
     return await this.#ended.finally(() => clearTimeout(timer))
   }
 
-  async #watch(script: ScriptOutput): Promise<Exit> {
+  async #watch(script: ScriptOutput, onLine: ScriptProcessInit['onLine']): Promise<Exit> {
     const child = this.#child
-    const output = new PythonOutput([child.stdout, child.stderr], { script, mask: text => child.mask.text(text) })
+    const output = new PythonOutput([child.stdout, child.stderr], { script, onLine, mask: text => child.mask.text(text) })
     let errors = ''
     let tracebackAt = 0
     child.stderr.on('data', chunk => {

@@ -8,7 +8,7 @@ import { named, openPrivateFolder, PROJECT_FILE, WORK_FOLDER, withLocalPaths } f
 import { Coordinator } from '../../../jobs/actors.ts'
 import type { FrozenState, LastCheckpoint, WorkerState } from '../../../jobs/index.ts'
 import { openEnvironment, warnOfOtherPackages } from '../../../jobs/python/index.ts'
-import { countOf, FRESH_START, groupRecord, locationOf, originalNodeOf } from '../../../jobs/records.ts'
+import { countOf, FRESH_START, groupRecord, locationOf, originalNodeOf, type Score } from '../../../jobs/records.ts'
 import type { JobEvent } from '../../../jobs/types.ts'
 import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../../jobs/worker-process/index.ts'
 import { createIdentity } from '../../../mesh/index.ts'
@@ -24,6 +24,7 @@ import type { Project } from './launch.ts'
 import { Leader, type LeaderInit } from './leader.ts'
 import { RankFiles } from './rank-files.ts'
 import { devicesOf, isComplete, membersOf, type Rank, ranksOf } from './ranks-core.ts'
+import { ScoreWatch } from './score-watch.ts'
 
 /** A call of `suspend` returns after this long, so that its caller notices if the leader has become unreachable. */
 const SUSPEND_POLL_MS = 1000
@@ -37,6 +38,7 @@ export class Worker extends Notices {
   readonly #context: ProcessContext<ScriptInit>
   readonly #record: ScriptRecord
   readonly #output: ScriptOutput
+  readonly #score: ScoreWatch
   readonly #delay = new RecentDelay()
   /** Attempts replace one another in turn. */
   readonly #inTurn = pLimit(1)
@@ -59,6 +61,7 @@ export class Worker extends Notices {
     super(context, record.job, createIdentity().peer)
     this.#context = context
     this.#record = record
+    this.#score = new ScoreWatch(record.spec.score)
     const { folder, slot } = context.argument
     this.#output = new ScriptOutput({ job: record.job, folder, node: context.self, slot, send: events => this.#send(events) })
     this.#open().catch(error => this.fail(error.message, 'elsewhere'))
@@ -95,6 +98,8 @@ export class Worker extends Notices {
     if (mayDecline && this.#attempt === undefined) return null
     await this.leave()
     const [name] = await this.node.call('checkpoints', { job: this.#record.job })
+    // A plain script knows nothing of that folder, and saves in its project.
+    if (name === undefined && this.#record.spec.isPlain) return null
     if (name === undefined) throw new GradmeshError(`the script has saved nothing in ${CHECKPOINT_VARIABLE}`)
     return { name, step: 0, samples: 0 }
   }
@@ -139,6 +144,7 @@ export class Worker extends Notices {
         files: this.#files!,
         locate,
         output: this.#output,
+        score: this.#score,
         onFullDisk: cause => this.#leaveForRoom(cause)
       })
       this.#attempt = attempt
@@ -171,9 +177,11 @@ export class Worker extends Notices {
       heartbeat: () => {
         const restarts = this.#attempt?.counts ?? this.#counts
         const waits = this.#leader?.waits
+        const scriptScore = this.#score.printed
         const script = {
           ...(waits !== undefined && { waits }),
           ...(restarts && { restarts }),
+          ...(scriptScore && { scriptScore }),
           ...(this.#savedAt !== undefined && { saveId: this.#savedAt })
         }
         return { member, generation: this.#generation, progress: FRESH_START, ready: this.#project !== undefined, busy: true, ...script }
@@ -196,7 +204,13 @@ export class Worker extends Notices {
     const options = { folder: argument.folder, log: this.#log }
     const archive = join(argument.folder, PROJECT_FILE)
     const place = { folder: argument.folder, name: `${WORK_FOLDER}-node`, places: argument.python.places }
-    const copy = await openPrivateFolder({ ...place, archive, origin: spec.project, upload: upload?.folder })
+    const copy = await openPrivateFolder({
+      ...place,
+      archive,
+      origin: spec.project,
+      upload: upload?.folder,
+      isIsolated: spec.privateFolder
+    })
     const working = await WorkingFolder.open({
       ...copy,
       ...options,
@@ -268,6 +282,16 @@ export class Worker extends Notices {
     return String((this.#attempt?.generation ?? 0) * 1e8 + this.#snapshots).padStart(16, '0')
   }
 
+  /** An error here would make the leader run the script again. */
+  #finalScore(): Score | undefined {
+    try {
+      return this.#score.final(this.#project!.cwd, this.#files!.working.entries)
+    } catch (error) {
+      this.#log('warn', [`the script's score cannot be read: ${(error as Error).message}`])
+      return undefined
+    }
+  }
+
   #leaderInit(ranks: Rank[]): LeaderInit {
     return {
       record: this.#record,
@@ -277,7 +301,7 @@ export class Worker extends Notices {
       files: { disk: (starts, shrunkTo) => this.#disk(starts, shrunkTo), wasRead: path => this.#files!.working.journal.opened.has(path) },
       nextSnapshotName: after => this.#nextSnapshotName(after),
       call: this.#call,
-      notify: notice => this.notify(notice),
+      notify: notice => this.notify(notice.type === 'finished' ? { ...notice, score: this.#finalScore() } : notice),
       onSaved: () => {
         this.#savedAt = Date.now()
       },

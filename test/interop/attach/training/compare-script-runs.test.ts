@@ -79,6 +79,18 @@ t.test('a script', { ...options }, async t => {
     isClose(t, run.score, await reference('allreduce', '--stop-after', '3'), 'after three epochs')
   })
 
+  await t.test('seeds that would begin with the same weights stop a comparison, and {seed} reaches the script', { ...options }, async t => {
+    const settings = { strategies: ['allreduce'], seeds: 2 }
+    await t.rejects(compare('seeds', settings), {
+      message: /^error: all seeds would begin with the same weights.*'\{seed\}'.*--same-weights/
+    })
+    const plain = await reference('allreduce')
+    for (const { score } of await compare('seeds', { ...settings, sameWeights: true })) isClose(t, score, plain, 'with sameWeights')
+    const rows = await compare('seeds', { ...settings, args: ['--init={seed}'] })
+    t.equal(rows.length, 2)
+    for (const { score, seed } of rows) isClose(t, score, await reference('allreduce', '--init', seed!), `seed ${seed}`)
+  })
+
   await t.test('a sweep varies an argument, and continues only the better trial', { ...options }, async t => {
     const { code, output } = await mesh(
       `sweep train.py --python ${python} --vary lr=0.0001,0.05 --halving 2 --min-budget 6 --out runs/sweep`
