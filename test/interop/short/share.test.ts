@@ -72,7 +72,7 @@ t.test('shared files reach every host', { skip: skip || networkUnavailable(), ti
   await until('a copy of the project', () => readdirSync(join(second.stateDir, 'jobs', job)).includes('packages.json'))
   a.powerOff()
   await startNode(network.addHost('late'), ['--python', '--label', 'pool=late'], { invitedBy: second })
-  t.match(await b.output('mesh logs late'), `late read ${submitted}`, 'the submitter is not needed')
+  t.match(await b.output('mesh logs late --all-trainers'), `late read ${submitted}`, 'the submitter is not needed')
 
   t.match(await b.output('mesh retention'), /SHARED.*\n(.*\n)*\S+project\/data +110 MB/)
   await until('the copies to expire', async () => (await second.client.retention({ maxAgeMs: 1000 })).shared === undefined)
