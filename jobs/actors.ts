@@ -9,7 +9,7 @@ import type { TakenSpare } from './python/spares.ts'
 import type { Usage } from './queue/account-core.ts'
 import type { Account, Restarts, Turn } from './queue/types.ts'
 import type { Finding, Heartbeat, JobResult, PeerFailureReport, Progress } from './records.ts'
-import type { AnyJobStatus } from './types.ts'
+import type { AnyJobStatus, Division } from './types.ts'
 import type { CheckpointRequest, LastCheckpoint, MirrorRequest, WorkerNotice } from './worker.ts'
 
 /** The part of a job's durable state that changes. */
@@ -64,7 +64,7 @@ export interface HeartbeatReply {
 export interface CoordinatorStatus
   extends Pick<
     AnyJobStatus,
-    'state' | 'generation' | 'members' | 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'score' | 'samplesPerSecond'
+    'state' | 'generation' | 'members' | 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'score' | 'division' | 'samplesPerSecond'
   > {
   message: string
   progress: Progress
@@ -112,6 +112,8 @@ export type CoordinatorCalls = {
   claim(claim: Claim): ClaimReply
   /** Publishes a worker's finding unless the job has one of that name, and returns the one that counts. */
   agree(request: Finding & { name: string }): Finding
+  /** The node that has submitted a job of `mesh python` repeats what its script has divided. */
+  divided(division: Division): void
   status(argument: null): CoordinatorStatus
 }
 

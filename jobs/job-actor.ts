@@ -3,7 +3,7 @@ import { type ActorType, actor, type Handlers, type Runtime, type TurnContext } 
 import { FencedError, NotFoundError } from '../common/index.ts'
 import type { Mesh } from '../mesh/index.ts'
 import { Coordinator, type JobCalls, type JobSummary } from './actors.ts'
-import { book, finalUsage, usageSchema } from './queue/account-core.ts'
+import { book, finalUsage, timeHeld, usageSchema } from './queue/account-core.ts'
 import { accountSchema, freshAccount } from './queue/types.ts'
 import { anyJobRecord, check, jobResultSchema, RECORD_TTL_MS } from './records.ts'
 
@@ -65,7 +65,8 @@ export function jobActor({ records }: Pick<Mesh, 'records'>, runtime: Pick<Runti
       end: (context, result) => {
         const state = opened(context)
         if (state.result === undefined) {
-          const usage = { deviceMs: finalUsage(state.account, Date.now()), preempted: state.account.preempted }
+          const { account } = state
+          const usage = { deviceMs: finalUsage(account, Date.now()), ranMs: timeHeld(account, Date.now()), preempted: account.preempted }
           state.result = { ...check('result', jobResultSchema, result), ...usage }
           state.n++
           context.schedule('look', { after: ENDED_CHECK_INTERVAL_MS, call: 'look' })

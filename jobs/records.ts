@@ -131,6 +131,17 @@ export const scriptScoreSchema = z.object({
 
 export type Score = z.infer<typeof scriptScoreSchema>
 
+/** A job's result names at most this many of the devices of `mesh python`. */
+export const MAX_DIVISION_DEVICES = 128
+
+export const divisionSchema = z.object({
+  devices: z.array(name).max(MAX_DIVISION_DEVICES),
+  calls: count,
+  dividedCalls: count,
+  share: z.number().min(0).max(1).optional(),
+  gain: z.number().nonnegative().optional()
+})
+
 /** Every node keeps the results of up to a thousand jobs, so each names only a few files. */
 export const MAX_RESULT_FILES = 8
 
@@ -144,6 +155,7 @@ export const jobResultSchema = z.object({
   loss: z.number().optional(),
   testLoss: z.number().optional(),
   score: scriptScoreSchema.optional(),
+  division: divisionSchema.optional(),
   /** The total time that the worker which finished the job spent waiting for data. */
   dataWaitMs: z.number().optional(),
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
@@ -156,6 +168,8 @@ export const jobResultSchema = z.object({
   /** The device time that the job has used, and how often it was preempted. */
   deviceMs: z.number().nonnegative().optional(),
   preempted: count.optional(),
+  /** For how long the job has held any devices. */
+  ranMs: z.number().nonnegative().optional(),
   /** Milliseconds since 1970. */
   finished: z.number()
 })

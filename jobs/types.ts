@@ -48,10 +48,14 @@ export interface AnyJobStatus {
   accuracy?: number
   /** What a script has last passed to `job.score`. Once the job is done, it is the score of the exported model. */
   score?: { name: string; value: number; higherIsBetter: boolean; step: number }
+  /** For a job of `mesh python`: what its script has divided so far. */
+  division?: Division
   /** The throughput, summed over all trainers. */
   samplesPerSecond?: number
   /** The device time that the job has used, summed over its devices. */
   deviceSeconds: number
+  /** For how long the job has held any devices, which leaves out its waits in the queue. Releases up to 0.9.0 do not record it. */
+  runSeconds?: number
   /** What the job uses on its nodes, which measure it every few seconds. It is absent unless the job has workers. */
   resources?: JobResources
   /** How often the job had to release all of its devices to other jobs. */
@@ -73,6 +77,18 @@ export interface AnyJobStatus {
   checkpoint?: string
   /** The job that wrote the checkpoint from which this one resumes, and that checkpoint's step. */
   resumes?: { job: string; step: number }
+}
+
+/** What the script of `mesh python` has divided since it began. */
+export interface Division {
+  /** The names of the devices that have computed rows for it, besides its own. */
+  devices: string[]
+  calls: number
+  dividedCalls: number
+  /** The part of a step's work that is in divided calls, in [0, 1]. It is absent until a divided step has been timed. */
+  share?: number
+  /** An estimate of the run's speed divided by that of one device. It is absent with `--trainers`, where no call runs alone. */
+  gain?: number
 }
 
 /** What a job uses, summed over the nodes that run its workers. */

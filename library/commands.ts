@@ -10,7 +10,7 @@ export { type MeasureOptions, networkOf, sampleLinks, timeSteps } from './measur
 export { startLibraryNode } from './nodes.ts'
 export { checkAccuracy, findRunCode, prepareRun, type RunContext, type RunFlags } from './prepare-run.ts'
 export type { RunCode } from './run-code.ts'
-export { RunFolder } from './run-folder.ts'
+export { type RunEnd, RunFolder } from './run-folder.ts'
 export { inferenceOptions, localOptions, resultOptions, trainOptions } from './run-options.ts'
 export { RunRecorder } from './run-recorder.ts'
 export { PRINTED_FOLDER, saveScriptOutput } from './script-output.ts'

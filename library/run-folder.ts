@@ -60,6 +60,13 @@ export interface RunConfig {
   [more: string]: unknown
 }
 
+/** What `config.json` has as `ended`. A job's events do not tell its times, nor which trainer's step is that of its result. */
+export type RunEnd = Pick<JobStatus, 'submitted' | 'finished' | 'runSeconds' | 'deviceSeconds' | 'step' | 'epoch' | 'samples'>
+
+function endOf({ submitted, finished, runSeconds, deviceSeconds, step, epoch, samples }: JobStatus): RunEnd {
+  return { submitted, finished, runSeconds, deviceSeconds, step, epoch, samples }
+}
+
 export interface SyncOptions extends CallOptions {
   /** Is told of checkpoints that are skipped because no live node has all of their files, or deleted because the disk is nearly full. */
   warn?(message: string): void
@@ -256,14 +263,16 @@ export class RunFolder {
    * @throws NotFoundError if no live node has the model
    */
   async finish(service: NodeService, job: string, done: boolean, options: SyncOptions = {}): Promise<JobFile[]> {
-    const { score } = await service.job(job, options)
+    const status = await service.job(job, options)
+    const { score } = status
     const results = options.results ?? new ScriptResults({ service }, job, this.path, options)
     let files: JobFile[]
     try {
       // `#fetchScriptFiles` throws the same error, once the model and the checkpoints are safe.
       await results.deliver().catch(() => {})
       if (this.#isScript) await saveScriptOutput(service, job, join(this.path, PRINTED_FOLDER), options)
-      if (this.#isScript && score !== undefined) this.writeConfig({ ...readConfig(this.path), score })
+      const ending = { ...(this.#isScript && score && { score }), ...(status.finished !== undefined && { ended: endOf(status) }) }
+      if (Object.keys(ending).length > 0 && existsSync(join(this.path, CONFIG))) this.writeConfig({ ...readConfig(this.path), ...ending })
       files = await this.sync(service, job, options)
       const isModelLost = [...this.#missing].some(name => MODEL.test(name))
       if (done && !isModelLost) await this.#completeModel(job)

@@ -141,7 +141,7 @@ export const modules: Record<string, Module> = {
       'datasets'
     ],
     entries: ['export.ts'],
-    light: ['commands.ts', 'sweep/sweep.ts']
+    light: ['commands.ts', 'job-view.ts', 'sweep/sweep.ts']
   },
   web: {
     imports: ['library', 'mesh', 'node', 'inference', 'common', 'common/text', 'actors', 'jobs', 'files', 'training'],

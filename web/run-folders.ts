@@ -3,7 +3,9 @@ import { readdir, readFile, stat } from 'node:fs/promises'
 import { basename, join, relative, resolve, sep } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { InvalidParametersError, type Logger, NotFoundError } from '../common/index.ts'
+import { quote } from '../common/text/index.ts'
 import { asRevision } from '../files/projects/index.ts'
+import type { RunEnd } from '../library/commands.ts'
 import {
   type CallOptions,
   type FileOptions,
@@ -14,6 +16,7 @@ import {
   type JobStatus
 } from '../node/service-types.ts'
 import { isTemporary } from '../system/disk/index.ts'
+import { EXPLICIT_FIELDS, resolveSpec } from '../training/spec/index.ts'
 import type { HistoryFeed } from './history/histories.ts'
 import type { JobReader } from './routes/node.ts'
 
@@ -23,8 +26,15 @@ const METRICS = 'metrics.jsonl'
 const TAIL_BYTES = 256 * 1024
 /** A run without a final state counts as running if its metrics have grown within this time. */
 const RECENT_MS = 120_000
+/** A folder whose metrics have grown within this time is taken to be followed by its command. */
+const FOLLOWED_MS = 10_000
 const POLL_MS = 1000
 const NEWLINE = 10
+const END_FIELDS = ['submitted', 'finished', 'runSeconds', 'deviceSeconds', 'step', 'epoch', 'samples'] as const satisfies (keyof RunEnd)[]
+
+/** A folder that a command has written leaves out the options that were not given, and one that was fetched has them. */
+const DEFAULTS: Partial<JobSpec> = resolveSpec({ globalBatch: 1 } as JobSpec)
+for (const name of [...EXPLICIT_FIELDS, 'globalBatch'] as const) delete DEFAULTS[name]
 
 /** The fields that an event of each type needs to be usable. A line without them is damaged. */
 const REQUIRED_FIELDS: Record<string, Record<string, 'string' | 'number'> | undefined> = {
@@ -45,7 +55,7 @@ interface Cursor {
 }
 
 /** Returns the status that a node has of a job, or undefined if no node knows it. */
-export type FindJob = (job: string) => Promise<Pick<JobStatus, 'state' | 'message'> | undefined>
+export type FindJob = (job: string) => Promise<(Pick<JobStatus, 'state' | 'message'> & Partial<JobStatus>) | undefined>
 
 /** Presents run folders as jobs. A job's id is the name of its folder. Runs that are still being written are followed. */
 export class RunFolders implements JobReader {
@@ -65,7 +75,7 @@ export class RunFolders implements JobReader {
 
   /**
    * @param paths - run folders, or folders that contain run folders
-   * @param findJob - is asked about a run that seems to be running, because a folder does not record an end that no command has followed
+   * @param findJob - is asked about a run without an end, because a folder records nothing once no command follows its job
    * @throws InvalidParametersError if a path is neither
    */
   static async open(paths: string[], logger?: Logger, findJob?: FindJob): Promise<RunFolders> {
@@ -95,7 +105,7 @@ export class RunFolders implements JobReader {
   async job(id: string): Promise<JobStatus> {
     const path = await this.#pathOf(id)
     const { size, mtimeMs } = await stat(join(path, existsSync(join(path, METRICS)) ? METRICS : CONFIG))
-    const version = `${size} ${mtimeMs}`
+    const version = `${size} ${mtimeMs} ${(await stat(join(path, CONFIG))).mtimeMs}`
     let known = this.#statuses.get(id)
     if (known?.version !== version) {
       known = { version, status: await readStatus(id, path, size, mtimeMs) }
@@ -103,12 +113,22 @@ export class RunFolders implements JobReader {
     }
     const { status } = known
     if (isFinal(status.state)) return status
-    if (Date.now() - mtimeMs < RECENT_MS) {
-      const found = this.#findJob && (await this.#findJob((await readConfig(path)).job))
-      return found !== undefined && isFinal(found.state)
-        ? { ...status, state: found.state, message: found.message, finished: mtimeMs }
-        : status
+    const ageMs = Date.now() - mtimeMs
+    const { job } = await readConfig(path)
+    const found = await this.#findJob?.(job)
+    if (found !== undefined) {
+      const { message } = found
+      const isBehind = ageMs > FOLLOWED_MS && (isFinal(found.state) || (found.step ?? 0) > status.step + (status.spec.logEvery ?? 0))
+      const advice = `this folder ends at step ${status.step}; to update it, run: mesh fetch ${job} --out ${quote(path)}`
+      const own = {
+        job: id,
+        spec: status.spec,
+        resumes: undefined,
+        message: isBehind ? [message, advice].filter(Boolean).join('; ') : message
+      }
+      return { ...status, ...(isFinal(found.state) && { finished: mtimeMs }), ...found, ...own }
     }
+    if (ageMs < RECENT_MS) return status
     return { ...status, state: 'stopped', message: 'the run folder does not record how the job ended', samplesPerSecond: undefined }
   }
 
@@ -193,7 +213,7 @@ async function runsIn(root: string): Promise<string[]> {
 
 async function readConfig(
   path: string
-): Promise<{ job: string; spec: JobSpec; started?: string; fetched?: string } & Pick<JobStatus, 'score' | 'revision'>> {
+): Promise<{ job: string; spec: JobSpec; started?: string; fetched?: string; ended?: RunEnd } & Pick<JobStatus, 'score' | 'revision'>> {
   try {
     const config = JSON.parse(await readFile(join(path, CONFIG), 'utf8'))
     if (typeof config?.spec?.model !== 'string') throw new Error('it describes no job')
@@ -204,10 +224,18 @@ async function readConfig(
 }
 
 async function readStatus(job: string, path: string, size: number, modified: number): Promise<JobStatus> {
-  const { spec, started, fetched, score, revision } = await readConfig(path)
+  const { spec, started, fetched, score, revision, ended: end } = await readConfig(path)
   const submitted = Date.parse(started ?? fetched ?? '') || modified
   const zeros = { generation: 0, step: 0, epoch: 0, samples: 0, epochSize: 0, deviceSeconds: 0, preempted: 0 }
-  const status: JobStatus = { job, spec, state: 'running', members: [], submitted, ...zeros, ...(score && { score }) }
+  const status: JobStatus = {
+    job,
+    spec: { ...DEFAULTS, ...spec } as JobSpec,
+    state: 'running',
+    members: [],
+    submitted,
+    ...zeros,
+    ...(score && { score })
+  }
   status.revision = asRevision(revision)
   let testLoss: number | undefined
   let reportedAt = modified
@@ -235,8 +263,18 @@ async function readStatus(job: string, path: string, size: number, modified: num
   }
   status.testLoss = testLoss
   if (status.state === 'done') status.loss = testLoss ?? status.loss
-  // A folder that was fetched later has only the time of the download.
-  return isFinal(status.state) ? { ...status, submitted: Math.min(submitted, reportedAt), finished: reportedAt } : status
+  if (!isFinal(status.state)) return status
+  // Releases up to 0.9.0 have not stored the end, and a folder that they have fetched has only the time of the download.
+  const began = started === undefined ? ((await firstReportOf(path)) ?? submitted) : submitted
+  const figures = END_FIELDS.flatMap(name => (Number.isFinite(end?.[name]) ? [[name, end![name]]] : []))
+  return { ...status, submitted: Math.min(began, reportedAt), finished: reportedAt, ...Object.fromEntries(figures) }
+}
+
+async function firstReportOf(path: string): Promise<number | undefined> {
+  for await (const events of readEvents(path, { offset: 0, skipped: 0 })) {
+    for (const event of events) if (event.type === 'metrics') return event.time
+  }
+  return undefined
 }
 
 /** Yields batches of the events after the cursor, and advances it. Damaged lines are counted in the cursor. */
@@ -270,6 +308,7 @@ function parseEvent(line: string): JobEvent | undefined {
     const fields = REQUIRED_FIELDS[event.type]
     for (const name in fields) if (typeof event[name] !== fields[name]) return undefined
     if (event.type === 'generation' && !isGeneration(event)) return undefined
+    if (typeof (event.message ?? '') !== 'string') return undefined
     return typeof event.type === 'string' ? event : undefined
   } catch {
     // The caller counts the line as damaged.

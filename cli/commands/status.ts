@@ -3,20 +3,29 @@ import { DRAINING } from '../../common/index.ts'
 import { bytes, plain, table, wrap } from '../../common/text/index.ts'
 import type { DeviceStatus, MemberStatus, NodeStatus } from '../../node/service-types.ts'
 import type { Context } from '../context.ts'
-import { nodeCommand } from '../options.ts'
+import { atNode, nodeCommand } from '../options.ts'
 import { hostOf } from '../terminal/hosts.ts'
-import { jobTable } from './jobs.ts'
+import { activeJobLines, endedJobLines, readVerdicts } from '../terminal/job-overview.ts'
 
 export function statusCommand(context: Context): Command {
-  return nodeCommand('status', "show a node's view of the mesh: members, devices, fabrics, trainers and jobs").action(async ({ node }) => {
-    const { client } = await context.node(node)
-    const status = await client.status()
-    context.output.record({ type: 'status', ...status })
-    context.output.lines(statusLines(status, context.output.columns))
-  })
+  return nodeCommand('status', "show a node's view of the mesh: running jobs, members, devices, fabrics and trainers").action(
+    async ({ node }) => {
+      const { output, mesh } = context
+      const { client } = await context.node(node)
+      const status = await client.status()
+      output.record({ type: 'status', ...status })
+      if (output.json) return
+      const sections = [
+        activeJobLines(status, await readVerdicts(client, status), output.columns),
+        nodeLines(status, output.columns),
+        endedJobLines(status, `${mesh} jobs${atNode(node)}`, output.columns)
+      ]
+      output.lines(sections.filter(lines => lines.length > 0).flatMap((lines, i) => (i === 0 ? lines : ['', ...lines])))
+    }
+  )
 }
 
-export function statusLines(status: NodeStatus, columns: number): string[] {
+function nodeLines(status: NodeStatus, columns: number): string[] {
   const { p50, p99, max } = status.eventLoopDelay
   const self = status.members.find(member => member.self)
   const summary = [
@@ -71,7 +80,6 @@ export function statusLines(status: NodeStatus, columns: number): string[] {
     lines.push('', ...table(head, rows, { columns, fold: ['DELAY P99', 'CHANNELS'] }))
   }
   if (status.spares?.length) lines.push('', ...spareTable(status.spares, columns))
-  if (status.jobs.length > 0) lines.push('', ...jobTable(status.jobs, columns))
   return lines
 }
 

@@ -18,6 +18,7 @@ import {
   RunRecorder,
   trainOptions
 } from '../../library/commands.ts'
+import { copyLines, type JobView } from '../../library/job-view.ts'
 import type { JobEvent, JobSpec, SpeedVerdict } from '../../node/service-types.ts'
 import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../training/names/pytorch.ts'
 import {
@@ -49,7 +50,6 @@ import { exportAdvice, repeatedFrom, resumeCommand, withArguments, withPresentCo
 import { ANY_SCRIPT_HELP, MODULE_FLAG, refuseNotebook, scriptNamed } from '../script-argument.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
-import { copyLines, type JobView } from '../terminal/job-view.ts'
 import { isRoutine, routineEvents } from '../terminal/routine-notes.ts'
 import { ALL_TRAINERS_FLAG, deliveryOn, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'

@@ -24,7 +24,9 @@ import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { nodeCommand, text } from '../options.ts'
 import { type PythonFlag, pythonOfNode } from '../python.ts'
 
-const NODE_TIMEOUT_MS = 2000
+const NODE_TIMEOUT_MS = 4000
+/** One list of the nodes' jobs serves all run folders for this long. */
+const LIST_LIFETIME_MS = 1000
 
 interface UiFlags extends HttpFlags, TlsFlags {
   node?: string
@@ -82,7 +84,7 @@ async function ui(context: Context, runs: string[], flags: UiFlags): Promise<voi
         return { ...httpOptions(context, flags), tls: tlsOptions(context, flags, stateDir ?? '') }
       }
       const folders = runs.map(run => resolve(context.cwd, run))
-      if (folders.length > 0) return await serve(await serveRuns(folders, optionsWith(), job => findJob(context, job)))
+      if (folders.length > 0) return await serve(await serveRuns(folders, optionsWith(), jobFinder(context)))
       if (!flags.embedded) {
         const found = await findNode({ base: context.stateBase, node: flags.node, signal })
         if (found?.client.isRemote) {
@@ -106,16 +108,26 @@ async function ui(context: Context, runs: string[], flags: UiFlags): Promise<voi
   ).finally(() => flags.untilStdinCloses && process.stdin.destroy())
 }
 
-/** Returns the status of a job from a node on this machine. */
-async function findJob({ stateBase }: Context, job: string): Promise<JobStatus | undefined> {
+/** Returns a function that finds a job on the nodes of this machine. */
+function jobFinder({ stateBase }: Context): (job: string) => Promise<JobStatus | undefined> {
+  let listing: Promise<JobStatus[]> | undefined
+  return async id => {
+    listing ??= localJobs(stateBase).finally(() => {
+      setTimeout(() => {
+        listing = undefined
+      }, LIST_LIFETIME_MS).unref()
+    })
+    return (await listing).find(({ job }) => job === id)
+  }
+}
+
+async function localJobs(base: string): Promise<JobStatus[]> {
   const signal = AbortSignal.timeout(NODE_TIMEOUT_MS)
+  const jobs: JobStatus[] = []
   try {
-    for await (const { client } of runningNodes({ base: stateBase, signal })) {
-      const status = await client.job(job, { signal }).catch(() => undefined)
-      if (status !== undefined) return status
-    }
+    for await (const { client } of runningNodes({ base, signal })) jobs.push(...(await client.jobs({ signal }).catch(() => [])))
   } catch {
     // Run folders need no node, so one that does not answer leaves the state that the folder has.
   }
-  return undefined
+  return jobs
 }

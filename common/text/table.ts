@@ -9,6 +9,8 @@ export interface TableOptions {
   columns?: number
   /** Headings of the columns that may move to an indented line below each row if the table is too wide, the least important first. */
   fold?: readonly string[]
+  /** For each row, sentences that get indented lines below it. */
+  notes?: readonly (readonly string[])[]
 }
 
 /**
@@ -16,7 +18,7 @@ export interface TableOptions {
  * their rows one by one. If that is not enough, the cells of the widest columns wrap.
  */
 export function table(head: readonly string[], rows: readonly string[][], options: TableOptions = {}): string[] {
-  const { columns = 80, fold = [] } = options
+  const { columns = 80, fold = [], notes = [] } = options
   const widths = head.map((heading, i) => rows.reduce((widest, row) => Math.max(widest, width(row[i] ?? '')), width(heading)))
   let shown = head.map((_, i) => i).filter(i => (widths[i] as number) > 0)
   const excess = (): number => shown.reduce((sum, i) => sum + (widths[i] as number) + GAP.length, -GAP.length) - columns
@@ -36,15 +38,15 @@ export function table(head: readonly string[], rows: readonly string[][], option
         .trimEnd()
     )
   }
-  const below = (row: readonly string[]): string[] => {
+  const below = (row: readonly string[], index: number): string[] => {
     const folded = head.flatMap((heading, i) => (shown.includes(i) || ['', '-'].includes(row[i] ?? '') ? [] : [{ heading, text: row[i] }]))
     const labelled = folded.filter(({ heading }) => heading !== '').map(({ heading, text }) => `${heading.toLowerCase()}: ${text}`)
     // A column without a heading holds a sentence, which gets a line of its own.
     const sentences = folded.filter(({ heading }) => heading === '').map(({ text }) => text as string)
     const room = Math.max(NARROWEST, columns - GAP.length)
-    return [...fill(labelled, GAP, room), ...sentences].flatMap(line => wrap(line, room)).map(line => GAP + line)
+    return [...fill(labelled, GAP, room), ...sentences, ...(notes[index] ?? [])].flatMap(line => wrap(line, room)).map(line => GAP + line)
   }
-  return [...layOut(head), ...rows.flatMap(row => [...layOut(row), ...below(row)])]
+  return [...layOut(head), ...rows.flatMap((row, index) => [...layOut(row), ...below(row, index)])]
 }
 
 /** Breaks `text` at spaces into lines of at most `columns` characters. A word that is longer than a line is split. */

@@ -16,7 +16,7 @@ import {
   TRUNK
 } from '../records.ts'
 import type { LastCheckpoint } from '../worker.ts'
-import { type AgentContext, type LocalJob, usageOf } from './local-job.ts'
+import { type AgentContext, type LocalJob, ranMsOf, usageOf } from './local-job.ts'
 import { unlessStalled } from './worker-progress.ts'
 
 /** How long to wait for the job's actor to store the result. The actor may have lost its voters. */
@@ -136,12 +136,12 @@ export class JobCompletion {
   }
 
   /** Returns a job's progress from its coordinator or, if that does not answer, from the last decided generation. */
-  async #progress(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'score'>> {
+  async #progress(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'score' | 'division'>> {
     try {
-      const { progress, samples, loss, testLoss, accuracy, score } = await this.#init.runtime
+      const { progress, samples, loss, testLoss, accuracy, score, division } = await this.#init.runtime
         .at(Coordinator, job.record.job)
         .call('status', null, { deadline: COORDINATOR_TIMEOUT_MS, idempotent: true })
-      return { step: progress.step, samples, loss, testLoss, accuracy, score }
+      return { step: progress.step, samples, loss, testLoss, accuracy, score, ...(division && { division }) }
     } catch {
       const resume = job.group?.resume ?? FRESH_START
       return { step: resume.step, samples: samplesOf(resume, job.outline.epochSize) }
@@ -209,7 +209,7 @@ export class JobCompletion {
     // Without a quorum, the account also lacks the time since the quorum was lost.
     const usage = usageOf(job)
     usage.deviceMs += (job.coordinator?.usage.counted ?? 0) - (job.coordinator?.reportedMs ?? 0)
-    const result = { ...usage, ...(job.isOfRival(decided) ? proposed : decided) }
+    const result = { ...usage, ranMs: ranMsOf(job), ...(job.isOfRival(decided) ? proposed : decided) }
     const { state, message } = result
     job.add({ type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message }) })
     await job.journal.flush()

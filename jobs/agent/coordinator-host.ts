@@ -5,7 +5,7 @@ import { AdmissionError, NotFoundError, repeat } from '../../common/index.ts'
 import { Coordinator, type CoordinatorCalls } from '../actors.ts'
 import { type CoordinatorComponents, JobCoordinator } from '../coordinator/coordinator.ts'
 import { claimSchema } from '../coordinator/parts.ts'
-import { check, findingSchema, heartbeatSchema, peerFailureSchema } from '../records.ts'
+import { check, divisionSchema, findingSchema, heartbeatSchema, peerFailureSchema } from '../records.ts'
 import { publishFinding } from './findings.ts'
 
 /** How often the node checks which jobs it should coordinate. */
@@ -89,6 +89,10 @@ export function coordinatorActor(node: CoordinatorComponents): ActorType<Coordin
         const finding = check('finding', findingSchema, request)
         if (!finding.slot.startsWith(`${from}/`)) throw notYours(from)
         return publishFinding(node.mesh, key, name, finding)
+      },
+      divided: ({ state, key, from }, division) => {
+        if (node.jobs.get(key)?.record.submitter !== from) throw new AdmissionError(`${from} has not submitted job ${key}`)
+        state.division = check('division', divisionSchema, division)
       },
       status: ({ state }) => state.status()
     }

@@ -35,7 +35,7 @@ import {
 } from '../types.ts'
 import type { WorkerState } from '../worker.ts'
 import type { AgentComponents } from './agent.ts'
-import { jobNamed, type LocalJob, usageOf } from './local-job.ts'
+import { jobNamed, type LocalJob, ranMsOf, usageOf } from './local-job.ts'
 import { localCaller } from './owners.ts'
 import { submitJob } from './submission.ts'
 
@@ -242,6 +242,8 @@ export class JobService<Status extends AnyJobStatus> {
       ...(record.revision && { revision: record.revision }),
       ...(record.owner !== undefined && { owner: record.owner })
     } as Status
+    const ranMs = ranMsOf(job)
+    if (ranMs !== undefined) status.runSeconds = Math.round(ranMs) / 1000
     const isStopped = status.state === 'stopping' || status.state === 'stopped'
     const stoppedBy = isStopped ? (result?.stoppedBy ?? this.#node.completion.stoppedBy(record.job)) : undefined
     if (stoppedBy !== undefined) status.stoppedBy = stoppedBy
@@ -252,6 +254,7 @@ export class JobService<Status extends AnyJobStatus> {
       if (testLoss !== undefined) status.testLoss = testLoss
       if (result.accuracy !== undefined) status.accuracy = result.accuracy
       if (result.score !== undefined) status.score = result.score
+      if (result.division !== undefined) status.division = result.division
       if (result.dataWaitMs !== undefined) status.dataWaitMs = result.dataWaitMs
       status.finished = result.finished
       if (result.checkpoint !== undefined) status.checkpoint = result.checkpoint

@@ -7,6 +7,7 @@ import { branchOf, type Lineage, TRUNK } from '../branch-lineage.ts'
 import type { Standing } from '../coordinator/branches-core.ts'
 import { Journal } from '../events/journal.ts'
 import type { JobKind, JobOutline } from '../kind.ts'
+import { timeHeld } from '../queue/account-core.ts'
 import type { Account, Saving } from '../queue/types.ts'
 import {
   type AnyJobRecord,
@@ -194,4 +195,10 @@ export function jobNamed(table: ReadonlyMap<string, LocalJob>, name: string, own
 /** Returns the device time that a job has used, and how often it was preempted. A result outlives the job's account. */
 export function usageOf({ result, usage }: Pick<LocalJob, 'result' | 'usage'>): { deviceMs: number; preempted: number } {
   return { deviceMs: result?.deviceMs ?? usage?.account.used ?? 0, preempted: result?.preempted ?? usage?.account.preempted ?? 0 }
+}
+
+/** Returns for how long a job has held any devices. The results of releases up to 0.9.0 do not say. */
+export function ranMsOf({ result, usage }: Pick<LocalJob, 'result' | 'usage'>): number | undefined {
+  if (result !== undefined) return result.ranMs
+  return usage === undefined ? 0 : timeHeld(usage.account, Date.now())
 }

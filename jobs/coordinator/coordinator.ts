@@ -29,6 +29,7 @@ import {
 } from '../records.ts'
 import { collectStacks } from '../stacks/collect.ts'
 import { describeStack } from '../stacks/text.ts'
+import type { Division } from '../types.ts'
 import type { LastCheckpoint } from '../worker.ts'
 import { canPause, expectsJoiner, joinersOf } from './admission.ts'
 import { forkBefore } from './branches-core.ts'
@@ -76,6 +77,7 @@ export interface CoordinatorComponents extends AgentContext {
 
 /** Coordinates one job: it feeds heartbeats and membership changes to the state machine in core.ts and executes its effects. */
 export class JobCoordinator implements LocalCoordinator {
+  division: Division | undefined
   readonly #job: LocalJob
   readonly #state: CoordinatorState
   readonly #node: CoordinatorComponents
@@ -247,6 +249,7 @@ export class JobCoordinator implements LocalCoordinator {
       ...(overdue.size > 0 && { overdue: [...overdue.keys()] }),
       generation: s.group?.generation ?? (s.initial === undefined ? 0 : 1),
       members: members.map(memberStatus),
+      ...(this.division && { division: this.division }),
       progress,
       ...this.#metrics.of(s.trainers.keys(), samplesOf(progress, this.#job.outline.epochSize))
     }

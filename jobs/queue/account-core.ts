@@ -67,10 +67,18 @@ export function book(before: Ledgered, usage: Usage, now: number): Ledgered {
 }
 
 /** Returns the device-milliseconds of a job that ends now, including those since its last report. */
-export function finalUsage({ used, devices, recent }: Account, now: number): number {
+export function finalUsage(account: Account, now: number): number {
+  return account.used + account.devices * unreportedMs(account, now)
+}
+
+/** Returns the milliseconds for which a job has held any devices, including those since its last report. */
+export function timeHeld(account: Account, now: number): number {
+  return account.ran + (account.devices > 0 ? unreportedMs(account, now) : 0)
+}
+
+function unreportedMs({ recent }: Account, now: number): number {
   // A longer silence means that the job's nodes were down.
-  const unreported = Math.min(REPORT_INTERVAL_MS, Math.max(0, now - (recent?.at ?? now)))
-  return used + devices * unreported
+  return Math.min(REPORT_INTERVAL_MS, Math.max(0, now - (recent?.at ?? now)))
 }
 
 /** Returns the device-milliseconds that a job has used, of which older ones count less. */

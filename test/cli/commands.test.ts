@@ -131,6 +131,11 @@ t.test('status shows members, devices, trainers and jobs', async t => {
   const { w, node } = await working(t)
   t.equal(await w.mesh('status'), 0)
   t.same(w.stdout.lines, [
+    'JOB    NAME             STATE    EPOCH  STEP  LOSS    ACCURACY  SAMPLES/S',
+    'job-1  lenet on digits  running  1/3    17    0.5000  97.31 %   2,345',
+    '  trainers: 1/all  priority: 5  device time: 90 s',
+    '  machines: alpha (10.0.0.1)',
+    '',
     'the node on alpha (10.0.0.1), release 0.2.0',
     'mesh zMesh',
     'listening on /ip4/127.0.0.1/tcp/4001',
@@ -143,11 +148,7 @@ t.test('status shows members, devices, trainers and jobs', async t => {
     '  fabrics: tcp eth0',
     '',
     'TRAINER OF  SLOT   PROCESS  STATE    STEP  CHANNELS  DELAY P99',
-    'job-1       cpu-0  4242     running  17    1 shm     3.3 ms',
-    '',
-    'JOB    NAME             STATE    EPOCH  STEP  LOSS    ACCURACY  SAMPLES/S',
-    'job-1  lenet on digits  running  1/3    17    0.5000  97.31 %   2,345',
-    '  trainers: 1/all  priority: 5  device time: 90 s'
+    'job-1       cpu-0  4242     running  17    1 shm     3.3 ms'
   ])
   w.stdout.text = ''
   t.equal(await w.mesh('status', '--json', '--node', 'node'), 0)

@@ -1,7 +1,7 @@
 import t from 'tap'
-import { createView, observe, progressLine } from '../../cli/terminal/job-view.ts'
 import { generationEvent } from '../../jobs/events/generation-event.ts'
 import { eventWithHostNames } from '../../jobs/events/host-names.ts'
+import { createView, observe, progressLine } from '../../library/job-view.ts'
 
 const HOSTS: Record<string, string> = { A: 'ant (10.0.0.1)', B: 'bee (10.0.0.2)', C: 'cat (10.0.0.3)', D: 'cat (10.0.0.4)' }
 const mesh = { hostName: (peer: string) => HOSTS[peer] ?? peer, withHostNames: (text: string) => text }

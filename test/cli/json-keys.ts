@@ -7,7 +7,7 @@ export const RECORD_KEYS = new Map(
       'node peer mesh version addresses members devices fabrics trainers eventLoopDelay jobs usage? wantedDevices? waiting? problems?',
     job:
       'job spec state message? generation members step epoch samples epochSize loss? testLoss? accuracy? samplesPerSecond? ' +
-      'deviceSeconds preempted submitted owner? stoppedBy? finished? checkpoint? files? resumes? kind? dataWaitMs?',
+      'deviceSeconds runSeconds? division? preempted submitted owner? stoppedBy? finished? checkpoint? files? resumes? kind? dataWaitMs?',
     submitted: 'job out? data?',
     strategy: 'strategy options balance? exclude? reasons',
     data:

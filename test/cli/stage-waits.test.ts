@@ -1,5 +1,5 @@
 import t from 'tap'
-import { createView, observe, progressLine } from '../../cli/terminal/job-view.ts'
+import { createView, observe, progressLine } from '../../library/job-view.ts'
 import type { JobEvent } from '../../node/service-types.ts'
 
 t.test("a pipeline's progress shows how long each stage waits, and its end shows the means", async t => {

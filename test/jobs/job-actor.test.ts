@@ -28,7 +28,7 @@ t.test('a running job is announced again, and its actor is erased long after the
   await job.call('submit', record)
   await job.call('look', null)
   t.same(known.record, record)
-  const result: JobResult = { state: 'done', message: '', step: 1, samples: 8, deviceMs: 0, preempted: 0, finished: 1 }
+  const result: JobResult = { state: 'done', message: '', step: 1, samples: 8, deviceMs: 0, ranMs: 0, preempted: 0, finished: 1 }
   t.same(await job.call('end', result), result)
   await job.call('look', null)
   t.same((await job.call('status', null)).result, result, 'the mesh still knows it')
@@ -46,7 +46,7 @@ t.test('submitting a job that ended recently returns its result, even if the mes
   const Job = actorOver(known)
   runtime.register(Job)
   const job = runtime.at(Job, 'j1')
-  const result: JobResult = { state: 'done', message: '', step: 1, samples: 8, deviceMs: 0, preempted: 0, finished: Date.now() }
+  const result: JobResult = { state: 'done', message: '', step: 1, samples: 8, deviceMs: 0, ranMs: 0, preempted: 0, finished: Date.now() }
   await job.call('end', result)
   known.record = undefined
   await job.call('look', null)

@@ -2,7 +2,8 @@ import { z } from 'zod'
 import { specShape } from '../../common/options/index.ts'
 import { environmentShape } from '../../files/projects/index.ts'
 import { boundaryOptions } from '../../files/projects/options.ts'
-import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields } from '../../jobs/records.ts'
+import { blockSchema, commonSpecFields, divisionSchema, jobRecordCodec, jobRecordFields } from '../../jobs/records.ts'
+import { MAX_LINE_LENGTH, MAX_LINES } from './types.ts'
 
 const { env, requirements } = environmentShape(z)
 
@@ -18,6 +19,14 @@ export const specSchema = z.strictObject({
   scriptJob: z.string().max(64).optional(),
   link: z.string().regex(/^\w{1,128}$/),
   ownDevice: z.string().max(64).optional()
+})
+
+/** The fields of a link's request that describe its script. */
+export const reportSchema = z.object({
+  end: z.enum(['done', 'failed', 'stopped']).optional(),
+  message: z.string().default(''),
+  division: divisionSchema.optional(),
+  lines: z.array(z.string().max(MAX_LINE_LENGTH)).max(MAX_LINES).default([])
 })
 
 const recordSchema = z.object({ ...jobRecordFields, spec: specSchema, inputs: z.array(blockSchema).max(5) })

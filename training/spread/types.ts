@@ -1,6 +1,6 @@
 // The options and the public types of the jobs of `mesh python`. Commands import this file, so it loads nothing heavy.
 import type { EnvironmentSpec } from '../../files/projects/options.ts'
-import type { AnyJobStatus, CommonSpec, JobState } from '../../jobs/types.ts'
+import type { AnyJobStatus, CommonSpec, Division, JobState } from '../../jobs/types.ts'
 import type { RelayAddress } from '../../mesh/index.ts'
 
 export const SPREAD_KIND = 'spread'
@@ -36,7 +36,14 @@ export interface SpreadRequest {
   /** Ends the job in this state. */
   end?: 'done' | 'failed' | 'stopped' | undefined
   message?: string | undefined
+  division?: Division | undefined
+  /** The lines that gradmesh has printed beside the script since the last request, for the job's log. */
+  lines?: string[] | undefined
 }
+
+/** The limits on the `lines` of one request. */
+export const MAX_LINES = 20
+export const MAX_LINE_LENGTH = 2000
 
 /** How a peer can be reached, and which relays the link should stay connected to. */
 export interface Relays {

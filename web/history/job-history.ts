@@ -77,6 +77,7 @@ export class JobHistory {
   add(event: JobEvent & { time?: number }): void {
     this.#events++
     const at = { step: this.#position.step, time: event.time ?? this.#reportedAt }
+    this.#log.add(event, at)
     switch (event.type) {
       case 'metrics':
         this.#addMetrics(event)
@@ -92,7 +93,6 @@ export class JobHistory {
         break
       case 'generation':
         this.#note({ ...at, type: 'generation', text: event.reason, generation: event.generation, ...this.#changeMembers(event) })
-        this.#log.addGeneration(event, at)
         break
       case 'state':
         this.state = event.state
@@ -111,9 +111,7 @@ export class JobHistory {
         this.#note({ ...at, type: 'checkpoint', step: event.step, text: event.name })
         break
       case 'log':
-        if (event.printed?.isUnfinished) break
         if (event.verdict !== undefined) this.#verdict = { ...event.verdict, message: event.message }
-        this.#log.addLine(event, at)
     }
   }
 

@@ -1,6 +1,6 @@
 // starts processes
 import t from 'tap'
-import { createView, observe } from '../../../cli/terminal/job-view.ts'
+import { createView, observe } from '../../../library/job-view.ts'
 import type { JobEvent } from '../../../node/service-types.ts'
 import { Network, networkUnavailable } from '../../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, spec, until, Watch } from '../../processes/cluster.ts'

@@ -1,6 +1,6 @@
 // starts processes
 import t from 'tap'
-import { createView, observe } from '../../../cli/terminal/job-view.ts'
+import { createView, observe } from '../../../library/job-view.ts'
 import { Cluster, spec, Watch } from '../../processes/cluster.ts'
 
 const all = 2000

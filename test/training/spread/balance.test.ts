@@ -54,7 +54,7 @@ function simulate(own: number, trainers: Record<string, Device>, { calls = 60, o
   // The connections close before the last line is made.
   for (const name of Object.keys(trainers)) balance.removeTrainer(name)
   const total = times.reduce((a, b) => a + b)
-  return { lines, last: times.at(-1)!, total, verdict: balance.verdict(total + start) }
+  return { lines, last: times.at(-1)!, total, verdict: balance.verdict(total + start), division: balance.division(total + start) }
 }
 
 /** Tries every way to give three devices the rows. */
@@ -173,6 +173,14 @@ t.test('with --trainers, no call has run alone, so the verdict claims no gain', 
     })
   }
   t.match(balance.verdict(1), /^divided 5 of 5 calls, with 86 % of a step's work; .*; a step took 40 ms$/)
+})
+
+t.test("a job's status names the devices that have computed rows, and has the gain of the whole run", async t => {
+  const { division, total } = simulate(1, { a: { batch: 1 }, far: { batch: 1, link: 50 } })
+  t.same(division.devices, ['a'])
+  t.match(division, { calls: 60, share: 1 })
+  t.ok(division.gain! <= 60 / total && division.gain! > 60 / total - 0.1, `${division.gain} for ${60 / total}`)
+  t.strictSame(simulate(0.001, { a: { batch: 0.001 } }).division, { devices: [], calls: 60, dividedCalls: 0 })
 })
 
 t.test('the verdict claims no more than the gain of the whole run', async t => {

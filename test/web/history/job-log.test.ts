@@ -1,5 +1,5 @@
 import t from 'tap'
-import { createView, observe, progressLine } from '../../../cli/terminal/job-view.ts'
+import { createView, observe, progressLine } from '../../../library/job-view.ts'
 import type { JobEvent } from '../../../node/service-types.ts'
 import { JobHistory } from '../../../web/history/job-history.ts'
 import { goodRun } from '../../cli/fake-node.ts'
@@ -24,7 +24,7 @@ t.test('the main log has each line once, and tells a lost trainer from one that 
     history.logs('main').lines.map(({ message }) => message.split(';')[0]),
     ['started 2 trainers on a and b', 'tick', 'tick', 'a doubt', 'c joined', 'lost b', 'c left the job']
   )
-  t.equal(history.logs().total, 5)
+  t.equal(history.logs().total, 9, 'the log of every trainer has those lines and the output of the others')
   t.match(history.summary().timeline.slice(2), [{ departure: 'lost' }, { departure: 'left' }])
 })
 

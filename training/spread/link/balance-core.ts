@@ -4,9 +4,10 @@
  * The shares follow a model of each device's cost. Whether dividing pays is measured instead: the time from one call to the next, which
  * includes all that the model leaves out, must be shorter than it was while the calls were whole.
  */
+import type { Division as Figures } from '../../../jobs/types.ts'
 import { type Advice, type Report, SCRIPT } from './messages.ts'
 import { balancedShares, type Cost, type Costs, type Division, secondsOf, totalOf } from './shares-core.ts'
-import { describeRun, type History, median, seconds, type Times, timesWith } from './verdict-core.ts'
+import { describeRun, figuresOf, type History, median, seconds, type Times, timesWith } from './verdict-core.ts'
 
 /** A shorter forward pass cannot pay for its checks and messages. */
 const MIN_FORWARD_SECONDS = 0.004
@@ -70,6 +71,8 @@ export class Balance {
   readonly #isForced: boolean
   readonly #sites = new Map<number, Site>()
   readonly #names = new Map<string, string>()
+  /** The names of the trainers that have computed rows. */
+  readonly #used = new Set<string>()
   readonly #blocks = { told: new Set<string>() }
   readonly #times = timesWith(() => 0)
   #hasThreads = false
@@ -129,6 +132,11 @@ export class Balance {
     if (sites.some(site => site.dividedCalls > 0)) return describeRun(sites, this.#isForced ? undefined : elapsed)
     const areLight = !this.#isForced && !sites.some(isHeavy)
     return `no call was divided${areLight ? `, because each takes less than ${seconds(MIN_FORWARD_SECONDS)}` : ''}`
+  }
+
+  /** Returns the figures of that line, for the job's status. */
+  division(elapsed: number): Figures {
+    return { devices: [...this.#used], ...figuresOf([...this.#sites.values()], this.#isForced ? undefined : elapsed) }
   }
 
   #add({ site: key, name, trains }: Extract<Report, { type: 'site' }>): Advice[] {
@@ -198,6 +206,7 @@ export class Balance {
     site.isTrimmed = work !== site.rows
     for (const { trainer, rows, tokens = rows, seconds, extraSeconds } of parts) {
       if (rows === 0 || (trainer !== SCRIPT && !this.#names.has(trainer))) continue
+      if (trainer !== SCRIPT) this.#used.add(this.#names.get(trainer)!)
       if (!site.passes.has(trainer)) site.passes.set(trainer, { forward: [], backward: [] })
       // A trainer that mostly waits for its link would only wait longer if it had fewer rows.
       const floor = extraSeconds > seconds ? seconds + extraSeconds : 0

@@ -5,11 +5,12 @@
 import { createInterface } from 'node:readline'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { orTimeout } from '../../../common/index.ts'
-import { plain } from '../../../common/text/index.ts'
+import { cut, plain } from '../../../common/text/index.ts'
+import { MAX_DIVISION_DEVICES } from '../../../jobs/records.ts'
 import { type CallOptions, type FollowOptions, isFinal, type JobEvent } from '../../../jobs/types.ts'
 import { version } from '../../../jobs/version.ts'
 import { createIdentity } from '../../../mesh/index.ts'
-import { ABANDONED, SPREAD_KIND, type SpreadRequest, type SpreadSpec, type SpreadView } from '../types.ts'
+import { ABANDONED, MAX_LINE_LENGTH, MAX_LINES, SPREAD_KIND, type SpreadRequest, type SpreadSpec, type SpreadView } from '../types.ts'
 import { Balance } from './balance-core.ts'
 import { Connections } from './connections.ts'
 import type { FromScript, Report, ToScript } from './messages.ts'
@@ -23,6 +24,8 @@ const END_TIMEOUT_MS = 1500
 export const IDLE_MS = 180_000
 /** Every job waits for a moment before it gets its devices, so the reason is printed only after this long. */
 const WAITING_DELAY_MS = 2000
+/** A script that has no job keeps this many lines for the log of its next one. */
+const MAX_UNLOGGED_LINES = 1000
 
 /** What the link needs of its node. */
 export interface LinkNode {
@@ -57,6 +60,9 @@ export class Link {
   readonly #started = Promise.withResolvers<Extract<FromScript, { type: 'start' }>>()
   readonly #ended = new AbortController()
   readonly #said = new Set<string>()
+  /** The printed lines that no job's log has yet. */
+  readonly #unlogged: string[] = []
+  #verdict: string | undefined
   #ending: SpreadRequest = { end: 'stopped', message: 'stopped because its script was killed' }
   #state: Omit<Extract<ToScript, { type: 'state' }>, 'type'> = { isSubmitted: false, isAlone: false }
   #neededAt: number
@@ -86,7 +92,7 @@ export class Link {
     if (!signal.aborted) await new Promise(resolve => signal.addEventListener('abort', resolve))
     await orTimeout<unknown>(holding, END_TIMEOUT_MS, () => {})
     clearInterval(heartbeat)
-    this.#say(this.#balance.verdict(process.uptime()))
+    this.#send({ type: 'say', text: this.#lastLine() })
     this.#send({ type: 'bye' })
     await holding
     await opened?.close()
@@ -95,8 +101,9 @@ export class Link {
   #take(message: FromScript): void {
     if (message.type === 'start') this.#started.resolve(message)
     else if (message.type === 'pair') this.#connections?.pair(message)
+    else if (message.type === 'said') this.#log(message.text)
     else if (message.type === 'end') {
-      this.#ending = message.hasFailed ? { end: 'failed', message: 'its script has raised an exception' } : { end: 'done' }
+      this.#ending = { end: message.state, message: message.message }
       this.#ended.abort()
     } else this.#takeReport(message)
   }
@@ -145,6 +152,17 @@ export class Link {
     const over = new AbortController()
     void this.#showWarnings(node, job, over.signal)
     const ask = (request: SpreadRequest) => node.spread(job, request, { signal: AbortSignal.timeout(POLL_TIMEOUT_MS) })
+    const report = async (request: SpreadRequest): Promise<SpreadView> => {
+      const lines = this.#unlogged.splice(0, MAX_LINES)
+      const division = this.#balance.division(process.uptime())
+      division.devices.splice(MAX_DIVISION_DEVICES)
+      try {
+        return await ask({ ...request, lines, division })
+      } catch (error) {
+        this.#unlogged.unshift(...lines)
+        throw error
+      }
+    }
     let connections: Connections | undefined
     const connect = (view: SpreadView): Promise<void> | undefined => {
       const { admission } = view
@@ -159,14 +177,19 @@ export class Link {
     try {
       ending = await this.#follow(
         job,
-        () => ask({ certify: connections === undefined }),
+        () => report({ certify: connections === undefined }),
         connect,
         () => opened.ownDevice(this.#gpu) !== ownDevice
       )
     } finally {
       over.abort()
+      if (this.#ended.signal.aborted) this.#log(this.#lastLine())
+      const finish = async (): Promise<void> => {
+        while (this.#unlogged.length > MAX_LINES) await report({})
+        await report(ending)
+      }
       // If the node does not answer, the job ends because nobody asks for it any more.
-      await ask(ending).catch(() => {})
+      await finish().catch(() => {})
       await connections?.close('its job has ended')
     }
   }
@@ -223,7 +246,8 @@ export class Link {
   async #showWarnings(node: LinkNode, job: string, signal: AbortSignal): Promise<void> {
     try {
       for await (const event of node.follow(job, { signal }))
-        if (event.type === 'log' && (event.level === 'warn' || event.level === 'error')) this.#sayOnce(event.message)
+        if (event.type === 'log' && (event.level === 'warn' || event.level === 'error') && this.#isNew(event.message))
+          this.#send({ type: 'say', text: event.message })
     } catch {
       // The job is over, or the polls report that its node is gone.
     }
@@ -243,14 +267,28 @@ export class Link {
     this.#send({ type: 'state', ...this.#state })
   }
 
-  #sayOnce(text: string, topic = text): void {
-    if (this.#said.has(topic)) return
+  #lastLine(): string {
+    this.#verdict ??= this.#balance.verdict(process.uptime())
+    return this.#verdict
+  }
+
+  #isNew(topic: string): boolean {
+    const isNew = !this.#said.has(topic)
     this.#said.add(topic)
-    this.#say(text)
+    return isNew
+  }
+
+  #sayOnce(text: string, topic = text): void {
+    if (this.#isNew(topic)) this.#say(text)
   }
 
   #say(text: string): void {
     this.#send({ type: 'say', text })
+    this.#log(text)
+  }
+
+  #log(text: string): void {
+    if (this.#unlogged.push(cut(plain(text), MAX_LINE_LENGTH)) > MAX_UNLOGGED_LINES) this.#unlogged.shift()
   }
 
   #send(message: ToScript): void {

@@ -45,7 +45,13 @@ export interface Pairing {
   below: string
 }
 
-export type FromScript = Report | Pairing | { type: 'start'; socket: string; python: string } | { type: 'end'; hasFailed: boolean }
+export type FromScript =
+  | Report
+  | Pairing
+  | { type: 'start'; socket: string; python: string }
+  /** The script's process has printed a line of its own. */
+  | { type: 'said'; text: string }
+  | { type: 'end'; state: 'done' | 'failed' | 'stopped'; message: string }
 
 export type Advice =
   | { type: 'say'; text: string }

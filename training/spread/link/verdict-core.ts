@@ -1,4 +1,5 @@
 /** Says at the end of a script how much of its step was divided, what limited it, and what the whole run has gained. */
+import type { Division } from '../../../jobs/types.ts'
 
 /** Where the time of all divided calls has gone. */
 export interface Times {
@@ -57,16 +58,42 @@ export function timesWith(timeOf: (key: keyof Times) => number): Times {
   }
 }
 
-/** @param elapsed - the script's whole time, if some calls have run alone for comparison */
-export function describeRun(sites: readonly History[], elapsed: number | undefined): string {
-  const total = (key: 'calls' | 'dividedCalls'): number => sites.reduce((sum, site) => sum + site[key], 0)
-  const counts = `divided ${total('dividedCalls')} of ${total('calls')} calls`
+/** Returns the site that matters most, its typical divided step, and the time of that step outside the divided calls. */
+function typicalStep(sites: readonly History[]): { main: History; step: Step; own: number; outside: number } | undefined {
   const [main] = sites.filter(site => site.steps.length > 0).sort((a, b) => +b.trains - +a.trains || b.insideSeconds - a.insideSeconds)
-  if (main === undefined) return counts
+  if (main === undefined) return undefined
   // The longer steps have included a trial or an evaluation.
   const step = main.steps.toSorted((a, b) => a.seconds - b.seconds)[(main.steps.length - 1) >> 1]!
   const own = Math.max(step.own, step.forward)
-  const outside = Math.max(0, step.seconds - own - step.backward)
+  return { main, step, own, outside: Math.max(0, step.seconds - own - step.backward) }
+}
+
+/** Returns the time of a step on one device. */
+function timeAlone({ main, step, outside }: NonNullable<ReturnType<typeof typicalStep>>): number {
+  // The whole calls are the first few, and may be slow for that reason. The parts' own times set a limit.
+  return Math.min(...main.whole, main.isTrimmed && main.whole.length > 0 ? Number.POSITIVE_INFINITY : step.computed + outside)
+}
+
+/** @param elapsed - the script's time so far, if some calls have run alone for comparison */
+export function figuresOf(sites: readonly History[], elapsed: number | undefined): Omit<Division, 'devices'> {
+  const total = (key: 'calls' | 'dividedCalls'): number => sites.reduce((sum, site) => sum + site[key], 0)
+  const counts = { calls: total('calls'), dividedCalls: total('dividedCalls') }
+  const typical = typicalStep(sites)
+  if (typical === undefined) return counts
+  const { main, step, outside } = typical
+  const share = Math.round((100 * step.computed) / (step.computed + outside) || 0) / 100
+  if (elapsed === undefined) return { ...counts, share }
+  const gain = (elapsed - main.allSeconds + timeAlone(typical) * main.timedCalls) / Math.max(elapsed, main.allSeconds)
+  return { ...counts, share, gain: Math.max(0, Math.floor(20 * gain) / 20) }
+}
+
+/** Puts those figures into a sentence, with what has limited the gain. */
+export function describeRun(sites: readonly History[], elapsed: number | undefined): string {
+  const { calls, dividedCalls, share = 0, gain } = figuresOf(sites, elapsed)
+  const counts = `divided ${dividedCalls} of ${calls} calls`
+  const typical = typicalStep(sites)
+  if (typical === undefined) return counts
+  const { main, step, own, outside } = typical
 
   const forwardOf = (site: History): number => (median(site.forward) * site.calls) / main.calls
   const [part] = sites.filter(site => site.isRefused && site.trains === main.trains).sort((a, b) => forwardOf(b) - forwardOf(a))
@@ -81,11 +108,7 @@ export function describeRun(sites: readonly History[], elapsed: number | undefin
   const limit =
     main.rows < main.devices ? `the batch of ${main.rows} rows` : `${name}, with ${Math.round((100 * time) / step.seconds)} % of a step`
 
-  const share = `, with ${Math.round((100 * step.computed) / (step.computed + outside))} % of a step's work; the limit is ${limit}`
-  if (elapsed === undefined) return `${counts}${share}; a step took ${seconds(step.seconds)}`
-  // The whole calls are the first few, and may be slow for that reason. The parts' own times set a limit.
-  const alone = Math.min(...main.whole, main.isTrimmed && main.whole.length > 0 ? Number.POSITIVE_INFINITY : step.computed + outside)
-  const gain = (elapsed - main.allSeconds + alone * main.timedCalls) / Math.max(elapsed, main.allSeconds)
-  const speed = `the whole run had about ${(Math.floor(20 * gain) / 20).toFixed(2)} times the speed of one device`
-  return `${counts}${share}; a step took ${seconds(step.seconds)} instead of ${seconds(alone)}, and ${speed}`
+  const work = `${counts}, with ${Math.round(100 * share)} % of a step's work; the limit is ${limit}; a step took ${seconds(step.seconds)}`
+  if (gain === undefined) return work
+  return `${work} instead of ${seconds(timeAlone(typical))}, and the whole run had about ${gain.toFixed(2)} times the speed of one device`
 }

@@ -1,4 +1,4 @@
-// Shows the deployed code, the active actors, the processes that run them, and the log of one actor.
+// Shows the deployed code, the active actors, the processes that run them, and the log of one actor or deployment.
 import type { VNode } from 'preact'
 import type { ActorStatus, DeploymentStatus, LogLine, ProcessStatus } from '../../api-types.ts'
 import { usePoll } from './client.ts'
@@ -52,7 +52,8 @@ export function ActorsPage({ query, hostName }: Props): VNode {
                     ({ versions, current }) => versions.findLast(({ version }) => version === current)?.at,
                     dateTime,
                     'minor'
-                  )
+                  ),
+                  { title: '', cell: ({ name }) => <LogLink address={`${name}/`} label={`Log of ${name}`} text="Log" /> }
                 ]}
               />
             )
@@ -63,7 +64,7 @@ export function ActorsPage({ query, hostName }: Props): VNode {
         <Loaded from={actors}>
           {all =>
             all.length === 0 ? (
-              <Empty title="No actor is active">An actor becomes active when it is called.</Empty>
+              <Empty title="No actor is active">An actor becomes active when it is called. Its deployment links to its log.</Empty>
             ) : (
               <Table<ActorStatus>
                 rows={all.filter(({ address, node }) => matches(search, address, hostName(node)))}
@@ -73,11 +74,7 @@ export function ActorsPage({ query, hostName }: Props): VNode {
                     title: 'Address',
                     class: 'wide',
                     sort: ({ address }) => address,
-                    cell: ({ address }) => (
-                      <a href={link(['actors'], { actor: address })} onClick={() => scrollTo(0, 0)}>
-                        {address}
-                      </a>
-                    )
+                    cell: ({ address }) => <LogLink address={address} text={address} />
                   },
                   { title: 'State', sort: ({ busy }) => Number(busy), cell: ({ busy }) => <Badge state={busy ? 'busy' : 'idle'} /> },
                   textColumn('Host', ({ node }) => hostName(node)),
@@ -110,6 +107,15 @@ export function ActorsPage({ query, hostName }: Props): VNode {
   )
 }
 
+/** @param address - an actor's, or `NAME/` for all actors of a deployment, including those that are no longer active */
+function LogLink({ address, text, label }: { address: string; text: string; label?: string }): VNode {
+  return (
+    <a href={link(['actors'], { actor: address })} aria-label={label} onClick={() => scrollTo(0, 0)}>
+      {text}
+    </a>
+  )
+}
+
 function ActorLog({ address, query, hostName }: Props & { address: string }): VNode {
   const log = usePoll<LogLine[]>(`actors/${encodeURIComponent(address)}/log?live=false`, { ...POLL, lines: true })
   return (
@@ -119,7 +125,7 @@ function ActorLog({ address, query, hostName }: Props & { address: string }): VN
           title={`Log of ${address}`}
           query={query}
           total={lines.length}
-          lines={lines.map(line => ({ ...line, source: hostName(line.node) }))}
+          lines={lines.map(line => ({ ...line, source: [hostName(line.node), line.actor].filter(Boolean).join(' ') }))}
         />
       )}
     </Loaded>

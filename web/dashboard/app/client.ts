@@ -22,16 +22,31 @@ export class RequestError extends Error {
   }
 }
 
-export function saveToken(token: string): void {
+/** Whether a header can carry a text. */
+const isSendable = (token: string): boolean => /^[ -~]+$/.test(token)
+
+function savedToken(): string {
+  const token = localStorage.getItem(TOKEN_KEY) ?? ''
+  return isSendable(token) ? token : ''
+}
+
+/** Saves a token if the server accepts it. @throws RequestError with a sentence that says why it does not */
+export async function adoptToken(token: string): Promise<void> {
+  if (!isSendable(token)) throw new RequestError(401, 'It is cut off, or has a character that no token has. Copy the whole link.')
+  try {
+    await request('GET', 'server', AbortSignal.timeout(READ_TIMEOUT_MS), token)
+  } catch (error) {
+    throw (error as RequestError).status === 401 ? new RequestError(401, 'It is wrong, or no longer valid.') : error
+  }
   localStorage.setItem(TOKEN_KEY, token)
 }
 
 /** Returns the body of the response. @throws RequestError */
-export async function request(method: 'GET' | 'POST', path: string, signal?: AbortSignal): Promise<string> {
+export async function request(method: 'GET' | 'POST', path: string, signal?: AbortSignal, token = savedToken()): Promise<string> {
   let response: Response
   let text: string
   try {
-    const headers = { authorization: `Bearer ${localStorage.getItem(TOKEN_KEY) ?? ''}`, 'gradmesh-end-record': 'true' }
+    const headers = { authorization: `Bearer ${token}`, 'gradmesh-end-record': 'true' }
     response = await fetch(`v1/${path}`, { method, headers, signal, cache: 'no-store' })
     text = await response.text()
   } catch {

@@ -103,11 +103,15 @@ export function progressOf(status: JobStatus): number | undefined {
   return fractions.length === 0 ? undefined : Math.min(1, Math.max(...fractions))
 }
 
-/** Returns the seconds from a job's submission to its end, or to now. */
+/** Returns the seconds for which a job has run. If an earlier release has not recorded them, they count from its submission. */
 export function elapsedOf(status: JobStatus): number | undefined {
+  if (status.runSeconds !== undefined) return status.runSeconds
   const end = status.finished ?? (isFinished(status) ? undefined : Date.now())
   return end === undefined || !status.submitted ? undefined : (end - status.submitted) / 1000
 }
+
+/** Formats the gain of a job of `mesh python`. */
+export const factor = formatter(value => `${value.toFixed(2)}×`)
 
 /** Returns a node's name for display, given its peer id. */
 export type HostName = (peer: string) => string

@@ -11,6 +11,7 @@ import {
   dateTime,
   duration,
   elapsedOf,
+  factor,
   type HostName,
   isFinished,
   isSpreadJob,
@@ -123,6 +124,9 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
       </div>
       {reason && <Notice tone={job.state === 'failed' ? 'bad' : job.state === 'paused' ? 'warning' : 'neutral'}>{reason}</Notice>}
       {verdict && <Notice tone={verdict.cause === undefined ? 'neutral' : 'warning'}>Speed: {verdict.message}.</Notice>}
+      {!!job.division?.devices.length && (
+        <Notice tone="neutral">Devices: {["the script's own", ...job.division.devices].join(', ')}.</Notice>
+      )}
       {summary.value?.loading && <Notice tone="neutral">Reading the job's history: {plural(summary.value.events, 'event')} so far.</Notice>}
       {summary.value?.testError && <Notice tone="bad">The test results cannot be read: {summary.value.testError}</Notice>}
       {!!summary.value?.skipped && <Notice>Skipped {plural(summary.value.skipped, 'damaged line')} in this run's metrics.</Notice>}
@@ -163,6 +167,16 @@ function Headline({ job, values = [], hasNode }: { job: JobStatus; values?: Logg
     ['GPU memory', gpuMemoryBytes !== undefined && bytes(gpuMemoryBytes)],
     ['Disk', diskBytes !== undefined && bytes(diskBytes)]
   ]
+  if (job.division !== undefined) {
+    const { devices, calls, dividedCalls, share, gain } = job.division
+    const figures: Parameters<typeof Stats>[0]['items'] = [
+      ['Devices', count(devices.length + 1)],
+      ['Divided calls', count(dividedCalls), `of ${count(calls)}`],
+      ['Divided work', percent(share), 'of a step'],
+      ['Speed', factor(gain), 'that of one device']
+    ]
+    return <Stats items={[...figures, time, ...resources]} />
+  }
   if (reportsNoSteps(job)) {
     const hasRanks = job.members.length > 0
     const nodes = new Set(job.members.map(member => member.peer))
@@ -258,7 +272,7 @@ function Logs({ job, poll, query, hostName, hasNode }: Omit<Props, 'tab' | 'jobs
             title="Logs"
             query={query}
             total={total}
-            filter={hasNode ? choice : <small>A run folder stores only the changes of the trainers.</small>}
+            filter={hasNode ? choice : <small>A run folder does not store the nodes' messages.</small>}
             lines={lines.map(line => ({
               ...line,
               source: line.host ?? (line.node === '' ? 'job' : hostName(line.node)),

@@ -1,18 +1,19 @@
-// The dashboard's frame: sign-in, navigation, the theme, and the state of the connection.
+// The dashboard's frame: navigation, the theme, and the state of the connection.
 import 'uplot/dist/uPlot.min.css'
 import './style.css'
 import { render, type VNode } from 'preact'
 import { useEffect, useErrorBoundary, useState } from 'preact/hooks'
 import type { JobStatus, NodeStatus, ServerInfo } from '../../api-types.ts'
 import { ActorsPage } from './actors-page.tsx'
-import { type Polled, saveToken, usePoll } from './client.ts'
+import { type Polled, usePoll } from './client.ts'
 import { ComparePage } from './compare-page.tsx'
 import { Empty, Loaded, Notice } from './components.tsx'
 import { hostNames, jobName } from './format.ts'
 import { JobPage } from './job-page.tsx'
 import { JobsPage } from './jobs-page.tsx'
 import { MeshPage } from './mesh-page.tsx'
-import { link, type Route, takeToken, useRoute } from './route.ts'
+import { link, type Route, useOfferedToken, useRoute } from './route.ts'
+import { SignIn } from './sign-in.tsx'
 
 const PAGES = { jobs: 'Jobs', compare: 'Compare', mesh: 'Mesh', actors: 'Actors' }
 const RUN_PAGES = { jobs: 'Runs', compare: 'Compare' }
@@ -20,6 +21,7 @@ const THEME_KEY = 'gradmesh.theme'
 const THEMES = ['system', 'light', 'dark']
 
 function App(): VNode {
+  const [offered, forgetOffered] = useOfferedToken()
   const route = useRoute()
   const jobs = usePoll<JobStatus[]>('jobs', { everyMs: 1500 })
   // Another server may have taken the port while the connection was lost.
@@ -34,7 +36,9 @@ function App(): VNode {
     document.title = title
   }, [title])
 
-  if (jobs.error?.status === 401) return <SignIn />
+  const isSignedIn = jobs.value !== undefined && jobs.error?.status !== 401
+  if (offered !== undefined || jobs.error?.status === 401)
+    return <SignIn key={offered} offered={offered} onCancel={isSignedIn ? forgetOffered : undefined} />
   const [tone, connection] = jobs.error
     ? ['bad', 'Disconnected']
     : hasNode
@@ -104,38 +108,6 @@ function mayStop(server: ServerInfo | undefined, { owner }: JobStatus): boolean 
   return role === 'admin' || (role === 'submit' && user === owner)
 }
 
-function SignIn(): VNode {
-  const [token, setToken] = useState('')
-  const submit = (event: Event): void => {
-    event.preventDefault()
-    saveToken(token.trim().replace(/^.*#token=/, ''))
-    location.reload()
-  }
-  return (
-    <main>
-      <form class="card sign-in" onSubmit={submit}>
-        <img src="icon.svg" alt="" />
-        <h1>Enter the access token</h1>
-        <p>
-          This browser has no valid token. Open the link that <code>mesh ui</code> or <code>mesh join --http</code> printed, or paste it
-          here. The token changes when the server restarts.
-        </p>
-        <input
-          type="password"
-          aria-label="Token"
-          placeholder="Token or link"
-          required
-          pattern="[ -~]+"
-          onInput={event => setToken(event.currentTarget.value)}
-        />
-        <button type="submit" class="primary">
-          Continue
-        </button>
-      </form>
-    </main>
-  )
-}
-
 function savedTheme(): string {
   return localStorage.getItem(THEME_KEY) ?? 'system'
 }
@@ -165,7 +137,6 @@ function ThemeButton(): VNode {
   )
 }
 
-takeToken()
 applyTheme()
 matchMedia('(prefers-color-scheme: dark)').addEventListener('change', applyTheme)
 render(<App />, document.body)

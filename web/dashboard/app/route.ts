@@ -1,6 +1,5 @@
 // The URL's fragment holds the page and all of its settings, as in `#/jobs/ID/charts?x=time`, so that every view can be linked to.
 import { useEffect, useState } from 'preact/hooks'
-import { saveToken } from './client.ts'
 
 export interface Route {
   path: string[]
@@ -8,6 +7,8 @@ export interface Route {
 }
 
 type Query = Record<string, string | string[] | undefined>
+
+const TOKEN_PREFIX = '#token='
 
 export function link(path: string[], query: Query = {}): string {
   return format({ path, query: changed(new URLSearchParams(), query) })
@@ -24,8 +25,7 @@ export function useRoute(): Route {
   const [route, setRoute] = useState(currentRoute)
   useEffect(() => {
     const update = (): void => {
-      if (takeToken()) location.reload()
-      setRoute(currentRoute())
+      if (!location.hash.startsWith(TOKEN_PREFIX)) setRoute(currentRoute())
     }
     addEventListener('hashchange', update)
     update()
@@ -34,12 +34,27 @@ export function useRoute(): Route {
   return route
 }
 
-/** Saves the token of a `#token=…` URL and removes it from the address bar. Returns whether there was one. */
-export function takeToken(): boolean {
-  if (!location.hash.startsWith('#token=')) return false
-  saveToken(decode(location.hash.slice('#token='.length)))
+/** Returns the token of the latest `#token=…` URL that was opened, and a function that forgets it. It does not stay in the address bar. */
+export function useOfferedToken(): [token: string | undefined, forget: () => void] {
+  const [token, setToken] = useState(takeToken)
+  useEffect(() => {
+    const update = (): void => {
+      const taken = takeToken()
+      if (taken === undefined) return
+      setToken(taken)
+      dispatchEvent(new Event('hashchange'))
+    }
+    addEventListener('hashchange', update)
+    return () => removeEventListener('hashchange', update)
+  }, [])
+  return [token, () => setToken(undefined)]
+}
+
+function takeToken(): string | undefined {
+  if (!location.hash.startsWith(TOKEN_PREFIX)) return undefined
+  const token = decode(location.hash.slice(TOKEN_PREFIX.length))
   history.replaceState(null, '', '#/')
-  return true
+  return token
 }
 
 function currentRoute(): Route {

@@ -1,7 +1,7 @@
 // The columns by which runs are compared: their results, their scripts' arguments, and the values that they have logged.
 import type { JobStatus, JobValues, LoggedValue, TestReport } from '../../api-types.ts'
 import { usePoll } from './client.ts'
-import { count, hasOwnLoop, number, percent, programOf } from './format.ts'
+import { count, factor, hasOwnLoop, number, percent, programOf } from './format.ts'
 import { namesThatDiffer } from './runs.ts'
 import { argumentsOf, sortKeyOf } from './script-arguments.ts'
 import { type Column, numberColumn } from './table.tsx'
@@ -17,7 +17,7 @@ export function useLoggedValues(jobs: JobStatus[]): LoggedValues {
   return new Map(value.map(({ job, values }) => [job, new Map(values.map(logged => [logged.name, logged]))]))
 }
 
-/** Returns the losses, the score and the accuracy, as far as any of the jobs has them. */
+/** Returns the losses, the score, the accuracy and the figures of `mesh python`, as far as any of the jobs has them. */
 export function resultColumns(jobs: JobStatus[], reports?: Map<string, TestReport | undefined>): Column<JobStatus>[] {
   const columns: Column<JobStatus>[] = [
     // The loss of any other job becomes its test loss at the end.
@@ -36,7 +36,10 @@ export function resultColumns(jobs: JobStatus[], reports?: Map<string, TestRepor
         )
     },
     numberColumn('Test loss', job => job.testLoss ?? reports?.get(job.job)?.loss, number, 'minor'),
-    numberColumn('Accuracy', job => job.accuracy ?? reports?.get(job.job)?.accuracy, percent)
+    numberColumn('Accuracy', job => job.accuracy ?? reports?.get(job.job)?.accuracy, percent),
+    numberColumn('Devices', ({ division }) => division && division.devices.length + 1, count, 'minor'),
+    numberColumn('Divided work', ({ division }) => (division?.dividedCalls === 0 ? 0 : division?.share), percent),
+    numberColumn('Speed', ({ division }) => division?.gain, factor)
   ]
   return columns.filter(({ sort }) => jobs.some(job => sort?.(job) !== undefined))
 }

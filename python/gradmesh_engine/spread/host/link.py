@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from ..sockets import Listener
+from .ending import Ending
 
 # The link writes twice a second. It is taken for frozen after this long.
 _SILENCE_SECONDS = 15.0
@@ -35,11 +36,11 @@ class Link:
     """
     Args:
         command: Runs `mesh python --link` with the user's flags.
-        say: Shows the user one of our lines.
+        show: Shows the user one of our lines.
     """
 
-    def __init__(self, command: Sequence[str], say: Callable[[str], None]) -> None:
-        self.say = say
+    def __init__(self, command: Sequence[str], show: Callable[[str], None]) -> None:
+        self._show = show
         self.listener = Listener()
         self.plans: dict[int, Plan] = {}
         # It is notified of each message and each trainer.
@@ -64,6 +65,11 @@ class Link:
         self.send({"type": "start", "socket": self.listener.name, "python": "{}.{}".format(*sys.version_info)})
         threading.Thread(target=self._read_all, name="gradmesh link", daemon=True).start()
 
+    def say(self, line: str) -> None:
+        """Shows the user a line, and adds it to the job's log."""
+        self._show(line)
+        self.send({"type": "said", "text": line})
+
     def is_lost(self) -> bool:
         return self.has_ended or (self._heard_at is not None and time.monotonic() - self._heard_at > _SILENCE_SECONDS)
 
@@ -86,14 +92,14 @@ class Link:
             while not (is_done() or self.is_alone or self.is_lost() or time.monotonic() > deadline):
                 self.changed.wait(1)
 
-    def end(self, has_failed: bool) -> None:
+    def end(self, ending: Ending) -> None:
         """Ends the job, and waits for the last line."""
-        self.send({"type": "end", "hasFailed": has_failed})
+        self.send({"type": "end", **ending._asdict()})
         if self._heard_at is not None:
             with self.changed:
                 self.changed.wait_for(lambda: self.has_ended, _FAREWELL_SECONDS)
         elif "torch" in sys.modules:
-            self.say("the script ended before its job began, so it ran alone")
+            self._show("the script ended before its job began, so it ran alone")
         self.has_ended = True
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
@@ -116,18 +122,18 @@ class Link:
                     self.changed.notify_all()
         with self.changed:
             if not self.has_ended and self.error is None:
-                self.say("the process that reaches the mesh has ended, so the script goes on alone")
+                self._show("the process that reaches the mesh has ended, so the script goes on alone")
             self.has_ended = True
             self.changed.notify_all()
 
     def _take(self, line: str) -> None:
         if not line.startswith('{"type":'):
             # It is a warning or an error of the command itself.
-            return self.say(line)
+            return self._show(line)
         message = json.loads(line)
         self._heard_at = time.monotonic()
         if message["type"] == "say":
-            self.say(message["text"])
+            self._show(message["text"])
         elif message["type"] == "plan":
             self.plans[message["site"]] = Plan(message["isWanted"], message.get("shares"))
         elif message["type"] == "state":

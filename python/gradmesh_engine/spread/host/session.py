@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ...compat.writers import after_import
+from .ending import Ending, ExitWatch, ending_of
 from .link import Link
 
 if TYPE_CHECKING:
@@ -48,16 +49,16 @@ class Session:
     def __enter__(self) -> Session:
         return self
 
-    def __exit__(self, *_error: object) -> None:
-        self.close()
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self.close(ending_of(error))
 
-    def close(self, has_failed: bool = False, goes_on: bool = True) -> None:
+    def close(self, ending: Ending | None = None, goes_on: bool = True) -> None:
         """Ends the job. Later calls are computed whole, and those whose backward pass is still to come finish here."""
         if not self.is_closed:
             self.is_closed = True
             if self._divider is not None:
                 self._divider.close(goes_on)
-            self.link.end(has_failed)
+            self.link.end(ending or Ending("done"))
             if self._divider is not None:
                 self._divider.disconnect()
 
@@ -95,7 +96,8 @@ def start_in_process(command: Sequence[str], trainers: int | None, local_batch_n
 def start_for_command(settings: dict[str, Any]) -> None:
     """Runs before the script of `mesh python`. cli/commands/python.ts has made the settings."""
     session = Session(settings["link"], settings.get("trainers"), settings["localBatchNorm"], lambda line: os.write(2, line.encode()))
-    atexit.register(lambda: session.close(has_failed=isinstance(getattr(sys, "last_value", None), Exception), goes_on=False))
+    watch = ExitWatch()
+    atexit.register(lambda: session.close(watch.ending(), goes_on=False))
     if settings.get("trainers") is None:
         return
     try:

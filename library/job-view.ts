@@ -1,8 +1,8 @@
-import { bytes, count, counted, percent, perSecond, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
-import { GroupView } from '../../jobs/events/group-view.ts'
-import { exchangeShare } from '../../jobs/events/step-times.ts'
-import type { JobEvent, JobState, JobStatus } from '../../node/service-types.ts'
-import { verdictLines } from '../../training/spec/index.ts'
+import { bytes, count, counted, percent, perSecond, plain, shortPeerId, significant, time } from '../common/text/index.ts'
+import { GroupView } from '../jobs/events/group-view.ts'
+import { exchangeShare } from '../jobs/events/step-times.ts'
+import type { JobEvent, JobState, JobStatus } from '../node/service-types.ts'
+import { verdictLines } from '../training/spec/index.ts'
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 
@@ -182,6 +182,7 @@ function stateLine({ state, message, reportsSteps }: JobView): string {
 }
 
 function withReason(state: string, message: string): string {
+  if (message.startsWith(`${state} because `)) return plain(message)
   return `${state}: ${message.startsWith('waits ') ? 'the job ' : ''}${plain(message)}`
 }
 
