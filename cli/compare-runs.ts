@@ -6,6 +6,7 @@ import { plain, table } from '../common/text/index.ts'
 import { finished } from '../experiments/compare/compare.ts'
 import { RunFolders } from '../web/server.ts'
 import type { Context } from './context.ts'
+import { FIGURE_FLAGS, type FigureFlags, figureChoiceOf } from './figure-flags.ts'
 import { nodeLogger } from './terminal/logger.ts'
 
 export interface DirectionFlags {
@@ -13,13 +14,13 @@ export interface DirectionFlags {
   lowerIsBetter?: boolean
 }
 
-interface RunFlags extends DirectionFlags {
+interface RunFlags extends DirectionFlags, FigureFlags {
   score?: string
   target?: number
   out?: string
 }
 
-const FLAGS = ['score', 'higherIsBetter', 'lowerIsBetter', 'target', 'out', 'json']
+const FLAGS = ['score', 'higherIsBetter', 'lowerIsBetter', 'target', 'out', 'json', ...FIGURE_FLAGS]
 
 /** Returns whether a higher score is better, if a flag says so. */
 export function directionOf({ higherIsBetter, lowerIsBetter }: DirectionFlags): boolean | undefined {
@@ -31,7 +32,9 @@ export async function compareRuns({ cwd, output }: Context, paths: string[], fla
   for (const [key, value] of Object.entries(flags)) {
     if (value === undefined || FLAGS.includes(key)) continue
     const flag = `--${value === false ? 'no-' : ''}${dashed(key)}`
-    throw new InvalidParametersError(`${flag} does not apply to finished runs, which take --score, its direction, --target and --out`)
+    throw new InvalidParametersError(
+      `${flag} does not apply to finished runs, which take --score, its direction, --target, --out and the flags of the figure`
+    )
   }
   const absolute = paths.map(path => resolve(cwd, path))
   const folders = await RunFolders.open(absolute, nodeLogger(output, 'warn'))
@@ -39,7 +42,8 @@ export async function compareRuns({ cwd, output }: Context, paths: string[], fla
   for (const status of await folders.jobs()) runs.push(await finished.summarizeRun(status, folders.follow(status.job)))
   if (runs.length === 0) throw new InvalidParametersError(`no run in ${paths.join(', ')} can be read; give the --out folders of mesh train`)
   const comparison = finished.compareFinished(runs, { name: flags.score, higherIsBetter: directionOf(flags), target: flags.target })
-  const { path, reading } = await finished.writeFinishedReport(comparison, resolve(cwd, flags.out ?? join('runs', 'compare-finished')))
+  const out = resolve(cwd, flags.out ?? join('runs', 'compare-finished'))
+  const { path, reading } = await finished.writeFinishedReport(comparison, out, figureChoiceOf(flags))
 
   for (const warning of comparison.warnings) output.warn(warning)
   const labels = new Map(comparison.groups.flatMap(({ label, runs }) => runs.map(run => [run.name, label])))

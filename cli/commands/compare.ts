@@ -11,13 +11,14 @@ import { isScriptName } from '../../training/names/pytorch.ts'
 import { jobOptions } from '../../training/spec/index.ts'
 import { type DirectionFlags, directionOf } from '../compare-runs.ts'
 import type { Context } from '../context.ts'
+import { addFigureFlags, type FigureFlags, figureChoiceOf } from '../figure-flags.ts'
 import { subcommand, text } from '../options.ts'
 import { defaultPython } from '../python.ts'
 import { printingJobs, resumable } from '../resumable.ts'
 import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
-interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'target' | 'vary'>>, DirectionFlags {
+interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'target' | 'vary'>>, DirectionFlags, FigureFlags {
   python?: string
   score?: string
   target?: number
@@ -40,7 +41,7 @@ interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'targe
 }
 
 export function compareCommand(context: Context): Command {
-  return subcommand('compare', 'compare strategies across seeds and delay models, and write a report')
+  const command = subcommand('compare', 'compare strategies across seeds and delay models, and write a report')
     .usage('[options] [experiment] [-- args...] | [options] run...')
     .argument('[experiment]', `${SCRIPT_HELP}, a YAML file with the settings, or the folders of finished runs (docs/research/compare.md)`)
     .argument('[args...]', "the script's own arguments, after --")
@@ -95,13 +96,12 @@ export function compareCommand(context: Context): Command {
     )
     .list('--note <text>', 'add a line to the report; may be repeated', text)
     .option('--out <dir>', 'folder for the report; an interrupted comparison resumes from it (default: runs/compare-NAME)')
-    .action(async (file, args, flags) => {
-      const named = scriptNamed(file, flags.module)
-      if (!namesRuns(context, named, args))
-        return await compareAction(context, named, { ...flags, args: args.length > 0 ? args : undefined })
-      const { compareRuns } = await import('../compare-runs.ts')
-      await compareRuns(context, [file, ...args], flags)
-    })
+  return addFigureFlags(command).action(async (file, args, flags) => {
+    const named = scriptNamed(file, flags.module)
+    if (!namesRuns(context, named, args)) return await compareAction(context, named, { ...flags, args: args.length > 0 ? args : undefined })
+    const { compareRuns } = await import('../compare-runs.ts')
+    await compareRuns(context, [file, ...args], flags)
+  })
 }
 
 /** The first argument that exists decides, so that a mistyped run is not reported as a missing experiment file. */
@@ -138,6 +138,7 @@ async function compareAction(context: Context, file: string | undefined, flags: 
       besideReal,
       commands: commandsOf(context, file, flags, out),
       notes: flags.note,
+      figure: figureChoiceOf(flags),
       onProgress: progress => output.setLive(progressText(progress)),
       onRun: ({ spec, result: done, error }) => {
         const { id: run, label, delay, seed, lr, purpose, baselineFor } = spec

@@ -19,7 +19,7 @@ export * as finished from './finished/index.ts'
 const PORT_ADVICE = 'a strategy takes part in each step, so the only way to compare strategies is to port the script'
 
 export interface CompareOptions
-  extends Partial<Pick<CompareInit, 'besideReal' | 'commands' | 'mixesVersions' | 'notes' | 'onProgress' | 'onRun' | 'signal'>> {
+  extends Partial<Pick<CompareInit, 'besideReal' | 'commands' | 'figure' | 'mixesVersions' | 'notes' | 'onProgress' | 'onRun' | 'signal'>> {
   /** The folder for the report. Runs that are already stored in it are not repeated. @default runs/compare-NAME */
   out?: string
   /** The number of simulated runs, or of jobs on a mesh, to execute in parallel. @default the number of cores, or of the mesh's devices */

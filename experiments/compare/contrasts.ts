@@ -32,7 +32,7 @@ export const isComplete = (experiment: Experiment, metric: Metric, cell: Cell): 
   bySeed(cell, metric.of).size === seedCount(experiment, cell)
 
 /**
- * Compares a cell with another one. The result is undefined if there is only one seed, or if a seed has no value in either cell, because
+ * Compares a cell with another one. The result is undefined if there are too few seeds, or if a seed has no value in either cell, because
  * comparing the remaining seeds would introduce survivorship bias.
  *
  * @param choices - the number of comparisons of which this one was picked for its result

@@ -9,7 +9,7 @@ const MIN_REACH = 10
 
 export type Axis = 'samples' | 'updates' | 'time' | 'bytes'
 
-/** One point of a curve: the mean over seeds and its 95 % confidence interval, which has zero width for a single run. */
+/** One point of a curve: the mean over seeds and its 95 % confidence interval, which has zero width if there are too few runs. */
 export interface CurvePoint {
   x: number
   mean: number

@@ -5,6 +5,7 @@ import { chanceAccuracy } from './chance.ts'
 import { settingsOf } from './experiment.ts'
 import { type Outcome, type RunBatch, runOnThreads } from './pool.ts'
 import { assumptionsOf } from './report/assumptions.ts'
+import type { FigureChoice } from './report/chosen-figure.ts'
 import { writeReport } from './report/write.ts'
 import { reportedRuns } from './runs.ts'
 import { withScores } from './scores.ts'
@@ -49,6 +50,8 @@ export interface CompareInit {
   commands: readonly string[]
   /** Further lines for the report. */
   notes: readonly string[]
+  /** Chooses the main figure, its curves and its labels. */
+  figure?: FigureChoice
   /** Warnings for the report to repeat. */
   warnings?: readonly string[]
   /** Whether to keep stored runs that other versions of the software have made. */
@@ -109,7 +112,7 @@ export async function runComparison(init: CompareInit): Promise<Comparison> {
   const runs = resultsOf(study)
   const failures = failuresOf(study)
   init.onProgress?.({ phase: 'reporting', done: runs.length, failed: failures.length, running: 0, total: runs.length + failures.length })
-  const { cells, summary } = await writeReport(study, store, signal)
+  const { cells, summary } = await writeReport(study, store, signal, init.figure)
   return { cells, runs, failures, summary, study, report: join(store.path, 'report.html') }
 }
 

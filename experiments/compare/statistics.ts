@@ -1,8 +1,11 @@
+/** The spread of two values is one difference. An interval from that is 12.7 standard errors wide, or nothing if they happen to agree. */
+export const MIN_SEEDS = 3
+
 /** A mean and half the width of its 95 % confidence interval. */
 export interface Interval {
   n: number
   mean: number
-  /** Undefined with fewer than two values. */
+  /** Undefined with fewer than {@link MIN_SEEDS} values. */
   half?: number
 }
 
@@ -19,7 +22,7 @@ export function interval(values: readonly number[], { minVariance = 0, choices =
   const n = values.length
   if (n === 0) return { n, mean: Number.NaN }
   const mean = values.reduce((sum, x) => sum + x, 0) / n
-  if (n === 1) return { n, mean }
+  if (n < MIN_SEEDS) return { n, mean }
   return { n, mean, half: studentQuantile(n - 1, 0.05 / choices) * Math.sqrt(Math.max(varianceOf(values), minVariance) / n) }
 }
 
@@ -35,12 +38,12 @@ export function paired(a: ReadonlyMap<number, number>, b: ReadonlyMap<number, nu
 
 /**
  * Returns the interval of the difference b − a between the means of two independent groups. It has the degrees of freedom of the smaller
- * group, because Welch's estimate of them gives more than 5 % false results if a group has only two or three values.
+ * group, because Welch's estimate of them gives more than 5 % false results if a group has only a few values.
  */
 export function unpaired(a: readonly number[], b: readonly number[], { minVariance = 0, choices = 1 }: Allowances = {}): Interval {
   const n = Math.min(a.length, b.length)
   const mean = interval(b).mean - interval(a).mean
-  if (n < 2) return { n, mean }
+  if (n < MIN_SEEDS) return { n, mean }
   const ofMean = (values: readonly number[]) => Math.max(varianceOf(values), minVariance / 2) / values.length
   return { n, mean, half: studentQuantile(n - 1, 0.05 / choices) * Math.sqrt(ofMean(a) + ofMean(b)) }
 }

@@ -45,6 +45,19 @@ t.test("runs are compared by their script's score, without the time before a res
   t.match(record('resumed'), { score: 0.6, time: 6000, timeToTarget: 6000 })
 })
 
+t.test('flags choose the curves and the labels of figure.svg, and a wrong one still leaves a report', async t => {
+  const { world, write } = machine(t)
+  write('other', eventsOf('4', 0, 50, stepsUpTo(10)), 0.9, { strategy: 'allreduce' })
+  t.equal(await world.mesh('compare', 'runs', '--out', 'paper', '--curve', 'nothing'), 2)
+  t.match(world.stderr.lines.at(-1), /names no curve; use one of 'allreduce', 'gossip'$/)
+  t.ok(existsSync(join(world.folder, 'paper/report.html')))
+  const flags = ['--figure', 'score-by-samples', '--curve', 'gossip=Ours', '--y-label', 'Top-1']
+  t.equal(await world.mesh('compare', 'runs', '--out', 'paper', ...flags), 0, world.stderr.text)
+  const svg = readFileSync(join(world.folder, 'paper/figure.svg'), 'utf8')
+  for (const text of ['>Ours<', '>Top-1<', '>samples<']) t.match(svg, text)
+  t.notMatch(svg, /allreduce|gossip/)
+})
+
 t.test('a folder of runs gives tables and a report, in which names stay text, and a damaged line is reported', async t => {
   const { world, write } = machine(t)
   write('=<b>', [...eventsOf('4', 0, 10, [9]), { type: 'values', job: '4', step: 9, time: 10, values: { accuracy: Number.NaN } }])
@@ -120,7 +133,7 @@ t.test('other settings and arguments separate the groups, and what else differs 
   const text = world.stderr.text + world.stdout.text
   for (const pattern of [/differ in the script's arguments \(--lr\)/, /environment variables/, /some runs of gossip have the same seed/])
     t.match(text, pattern)
-  t.match(text, /cannot be tested, because that needs two runs on each side/)
+  t.match(text, /No difference is tested, because that needs two groups with at least three runs each/)
 })
 
 t.test('an early-stopped run is compared by its saved model, also in its other values', async t => {

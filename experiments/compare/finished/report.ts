@@ -6,13 +6,14 @@ import { makeFolder } from '../../../mesh/state/index.ts'
 import { writeAtomicallySync } from '../../../system/disk/index.ts'
 import { haveSameSeeds } from '../contrasts.ts'
 import { LOGGED_VALUES } from '../report/assumptions.ts'
-import { figuresOf, mainFigure } from '../report/figures.ts'
+import { type FigureChoice, reportFigures } from '../report/chosen-figure.ts'
 import { findingsOfRuns, SPEEDUPS, seedsWithoutEffect } from '../report/findings.ts'
 import { escaped, figureElement, findingsElement, listElement, moreFigures, page, resultTables, tableElement } from '../report/report.ts'
 import type { Table } from '../report/result-tables.ts'
 import { parquetOf, rows } from '../report/tables.ts'
 import { counted, list, paragraph, sentence, shortList } from '../report/wording.ts'
 import { readingOf, writeFigures } from '../report/write.ts'
+import { MIN_SEEDS } from '../statistics.ts'
 import { targetText } from '../target.ts'
 import type { FinishedComparison } from './compare.ts'
 import type { Group } from './groups.ts'
@@ -72,7 +73,11 @@ export function trainerTable({ runs }: FinishedComparison): Table {
  * @returns the path of `report.html`, and the findings without the warnings
  * @throws InvalidParametersError
  */
-export async function writeFinishedReport(comparison: FinishedComparison, out: string): Promise<{ path: string; reading: string }> {
+export async function writeFinishedReport(
+  comparison: FinishedComparison,
+  out: string,
+  choice?: FigureChoice
+): Promise<{ path: string; reading: string }> {
   if (existsSync(join(out, 'experiment.yaml'))) throw new InvalidParametersError(`${out} belongs to an experiment; give another --out`)
   const path = join(out, 'report.html')
   const writing = (write: () => void): void => {
@@ -91,8 +96,7 @@ export async function writeFinishedReport(comparison: FinishedComparison, out: s
 
   const study = studyOf(comparison)
   const { experiment, cells } = study
-  const drawn = figuresOf(experiment, cells)
-  const main = mainFigure(experiment, drawn)?.name
+  const { drawn, main, error } = reportFigures({ experiment, cells }, choice)
   const figures = await writeFigures(drawn, main, { path: out, file })
   // If every run has diverged, the first finding says so, and there is nothing to rank.
   const findings = findingsOfRuns(study, cells).slice(0, Number.isNaN(comparison.target.score) ? 1 : undefined)
@@ -121,6 +125,7 @@ export async function writeFinishedReport(comparison: FinishedComparison, out: s
     listElement('Assumptions', ASSUMPTIONS)
   ]
   file('report.html', page(TITLE, sections))
+  if (error !== undefined) throw error
   return { path, reading: readingOf(findings, scope, []) }
 }
 
@@ -134,7 +139,7 @@ function removeFigures(out: string, report: string): void {
 
 function scopeOf(comparison: FinishedComparison, { experiment, cells }: FinishedStudy): string {
   const { groups, runs, target, otherScores } = comparison
-  const tested = cells.filter(cell => cell.runs.size > 1)
+  const tested = cells.filter(cell => cell.runs.size >= MIN_SEEDS)
   const isPaired = tested.every(cell => haveSameSeeds(cell.runs, tested[0]!.runs))
   const stopped = runs.filter(run => run.saved !== undefined).map(run => `${run.name} (step ${count(run.saved!.step)})`)
   const withoutCurve = runs.filter(run => run.curves.get(target.name)!.length < 2).map(run => run.name)
@@ -146,7 +151,7 @@ function scopeOf(comparison: FinishedComparison, { experiment, cells }: Finished
     otherScores.length > 0 ? `To compare ${shortList(otherScores)} instead, pass --score.` : '',
     targetSentence(comparison),
     tested.length < 2
-      ? 'No difference is tested, because that needs two groups with at least two runs each.'
+      ? 'No difference is tested, because that needs two groups with at least three runs each.'
       : `A difference is significant if its 95 % confidence interval excludes zero. ${isPaired ? 'The runs are paired by seed.' : 'Groups with different seeds are compared without pairing.'} Each comparison has its own chance of 5 % to find a difference where there is none. ${SPEEDUPS}`,
     seedsWithoutEffect(experiment, cells),
     stopped.length > 0 ? `The final score is that of an earlier, saved model for ${shortList(stopped)}.` : '',

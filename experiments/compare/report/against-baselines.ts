@@ -142,8 +142,9 @@ function speedupText(experiment: Experiment, race: Race, cell: Cell, strategies 
 }
 
 function caveat(contrast: Contrast | undefined): string {
-  if (contrast?.isUntested) return ' (not tested, because the seeds agree exactly)'
-  return contrast?.verdict === 'unclear' ? ' (not significant)' : ''
+  if (contrast === undefined) return ' (not tested)'
+  if (contrast.isUntested) return ' (not tested, because the seeds agree exactly)'
+  return contrast.verdict === 'unclear' ? ' (not significant)' : ''
 }
 
 function tableOf(experiment: Experiment, final: Metric, races: Race[], cells: Cell[]): Table {

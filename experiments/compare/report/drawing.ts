@@ -40,6 +40,10 @@ export const widthOf = ({ delays }: Experiment): number => (delays.length === 1 
 
 /** A band may reach this far beyond the lines, as a share of their range. A wider one would flatten them. */
 const BAND_MARGIN = 0.25
+/** With more lines than this in a panel, their bands would hide them. */
+const MAX_BANDS = 3
+/** The distance in pixels between the error bars of lines that end at the same place. */
+const BAR_SPACING = 4
 /** Panels share an axis only if each of them fills at least this share of it. */
 const MIN_FILL = 1 / 3
 /** About this many characters of a legend fit below one panel. */
@@ -91,14 +95,43 @@ function shownRange(points: readonly LinePoint[], isLog: boolean): Range {
   return [Math.min(near[0], Math.max(far[0], low)), Math.max(near[1], Math.min(far[1], high))]
 }
 
-/** Draws a line and a band per variant. @param options.oneReplica - the labels of the variants whose line the legend marks as such */
+/** Returns how {@link lines} shows the intervals of these points: as bands, as a bar at the end of each line, or not at all. */
+export function intervalStyle(values: readonly LinePoint[]): 'bands' | 'bars' | undefined {
+  if (!values.some(({ low, high }) => low < high)) return undefined
+  const panels = Map.groupBy(values, ({ delay }) => delay).values()
+  return panels.some(own => new Set(own.map(({ strategy }) => strategy)).size > MAX_BANDS) ? 'bars' : 'bands'
+}
+
+/** Leaves each line the interval of its last point only. Bars that would cover each other get an `offset` in pixels. */
+function withEndBars(values: readonly LinePoint[]): (LinePoint & { offset?: number })[] {
+  const offsets = new Map<LinePoint, number>()
+  for (const panel of Map.groupBy(values, ({ delay }) => delay).values()) {
+    const ends = Array.from(Map.groupBy(panel, ({ strategy }) => strategy).values(), line => line.at(-1)!).filter(end => end.low < end.high)
+    for (const end of ends) {
+      const covered = ends.filter(
+        other => offsets.has(other) && Math.abs(other.x - end.x) <= 0.01 * end.x && other.low < end.high && end.low < other.high
+      )
+      const taken = new Set(covered.map(other => offsets.get(other)))
+      let offset = 0
+      while (taken.has(offset)) offset += BAR_SPACING
+      offsets.set(end, offset)
+    }
+  }
+  return values.map(point =>
+    offsets.has(point) ? { ...point, offset: offsets.get(point) } : { ...point, low: point.mean, high: point.mean }
+  )
+}
+
+/** Draws a line per variant, with its intervals. @param options.oneReplica - the labels of the variants whose line the legend marks as such */
 export function lines(
   experiment: Experiment,
-  values: LinePoint[],
+  points: LinePoint[],
   x: string,
   y: string,
   { logX = false, oneReplica = [] }: { logX?: boolean; oneReplica?: readonly string[] } = {}
 ): Record<string, unknown> {
+  const style = intervalStyle(points)
+  const values = style === 'bars' ? withEndBars(points) : points
   const logY = spansDecade(values.map(({ mean }) => mean))
   const panels = [...Map.groupBy(values, ({ delay }) => delay).values()]
   const shared = {
@@ -147,8 +180,12 @@ export function lines(
       encoding: { y: yField('floor'), y2: { field: 'ceiling' } }
     },
     {
-      mark: { type: 'area', opacity: 0.18 },
+      mark:
+        style === 'bars'
+          ? { type: 'rule', strokeWidth: 1.5, xOffset: { expr: 'datum.offset' }, x2Offset: { expr: 'datum.offset' } }
+          : { type: 'area', opacity: 0.18 },
       transform: [
+        ...(style === 'bars' ? [{ filter: 'isValid(datum.offset)' }] : []),
         { calculate: 'max(datum.low, datum.floor)', as: 'bottom' },
         { calculate: 'min(datum.high, datum.ceiling)', as: 'top' }
       ],
@@ -167,7 +204,7 @@ export interface Mean {
   rate: string
   /** Absent if no run produced a value. */
   mean?: number
-  /** Absent if fewer than two runs produced a value. */
+  /** Absent if fewer than three runs produced a value. */
   low?: number
   high?: number
   note: string

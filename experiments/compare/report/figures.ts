@@ -1,16 +1,29 @@
 import { addHistograms, summariseHistogram } from '../../simulator/index.ts'
 import { type Axis, curve } from '../curves.ts'
 import { metrics } from '../metrics.ts'
-import type { Interval } from '../statistics.ts'
+import { type Interval, MIN_SEEDS } from '../statistics.ts'
 import { type Cell, isComparable, primaryCells, seedCount } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment, Point, Runs } from '../types.ts'
-import { bars, base, colour, type Figure, faceted, type LinePoint, labels, lines, type Mean, RATE_NAMES, spansDecade } from './drawing.ts'
+import {
+  bars,
+  base,
+  colour,
+  type Figure,
+  faceted,
+  intervalStyle,
+  type LinePoint,
+  labels,
+  lines,
+  type Mean,
+  RATE_NAMES,
+  spansDecade
+} from './drawing.ts'
 import { learningRates } from './learning-rates.ts'
 import { comparesCodecs } from './rankings.ts'
 import { oneReplicaLabels } from './replicas.ts'
 import { speedup } from './speedup.ts'
-import { capitalised, metricName, paragraph } from './wording.ts'
+import { capitalised, metricName, paragraph, sentence } from './wording.ts'
 
 /** Returns the figure that answers the experiment's question most directly. */
 export function mainFigure(experiment: Experiment, figures: readonly Figure[]): Figure | undefined {
@@ -60,6 +73,16 @@ function evaluatedModel({ mode, script }: Experiment): string {
 
 const scaleOf: Record<Axis, number> = { samples: 1, updates: 1, time: 1e-3, bytes: 1e-6 }
 
+const INTERVAL_CAPTIONS = {
+  bands: 'Bands show the 95 % confidence interval',
+  bars: 'The bar at the end of a line shows the 95 % confidence interval there'
+}
+
+/** Says what the dots and the error bars of a figure are. */
+function statistic(experiment: Experiment, cells: readonly Cell[]): string {
+  return cells.some(cell => seedCount(experiment, cell) >= MIN_SEEDS) ? 'mean and 95 % confidence interval' : 'mean'
+}
+
 /** The horizontal axis of a learning curve. */
 type XAxis = { axis: Axis; title: string; log: boolean }
 
@@ -108,15 +131,18 @@ function learningCurves(
   subject: string,
   y: string
 ): Pick<Figure, 'caption' | 'spec'> {
-  const oneReplica = oneReplicaLabels(experiment, cells)
-  const hasBands = values.some(({ low, high }) => low < high)
+  // A label that the user has chosen for a figure is drawn as it is, so only the caption can say this.
+  const { oneReplica = [], unmarked = [] } = Object.groupBy(oneReplicaLabels(experiment, cells), label =>
+    experiment.strategies.some(variant => variant.label === label && 'isRenamed' in variant) ? 'unmarked' : 'oneReplica'
+  )
+  const style = intervalStyle(values)
   return {
     caption: paragraph([
       `${subject}, against ${x.title}${x.log ? ' on a log scale' : ''}. Lines show the mean over seeds, in which a run that ends sooner keeps its last value.`,
-      hasBands
-        ? 'Bands show the 95 % confidence interval, widened to the mean of its neighbours and cut off at the edge of the panel.'
-        : '',
-      oneReplica.length > 0 ? "A line marked 'one replica' shows the model of a single trainer, and not the average of all." : ''
+      style === undefined ? '' : `${INTERVAL_CAPTIONS[style]}, widened to the mean of its neighbours and cut off at the edge of the panel.`,
+      cells.some(cell => seedCount(experiment, cell) < MIN_SEEDS) ? 'A line of fewer than three seeds has no interval.' : '',
+      oneReplica.length > 0 ? "A line marked 'one replica' shows the model of a single trainer, and not the average of all." : '',
+      sentence(unmarked, 'shows the model of a single trainer', 'show the model of a single trainer')
     ]),
     spec: lines(experiment, values, x.title, y, { logX: x.log, oneReplica })
   }
@@ -166,7 +192,7 @@ function timeToTarget(experiment: Experiment, cells: readonly Cell[], clock: str
   return {
     name: 'time-to-target',
     title: `Time to ${target}`,
-    caption: `${clock[0]!.toUpperCase()}${clock.slice(1)} until ${evaluatedModel(experiment)} reaches ${target}: mean and 95 % confidence interval over the runs that reached it.${missed ? ' "k of n" means that only k runs did.' : ''}`,
+    caption: `${clock[0]!.toUpperCase()}${clock.slice(1)} until ${evaluatedModel(experiment)} reaches ${target}: ${statistic(experiment, cells)} over the runs that reached it.${missed ? ' "k of n" means that only k runs did.' : ''}`,
     spec: bars(
       experiment,
       cells.map(cell => meanOf(cell, cell.timeToTarget, 1e-3, experiment)),
@@ -187,8 +213,7 @@ function accuracy(experiment: Experiment, cells: readonly Cell[]): Figure | unde
   return {
     name: 'accuracy',
     title: 'Final test accuracy',
-    caption:
-      'Test accuracy of the final model: mean and 95 % confidence interval over the runs that completed. A run did not learn if it diverged or ended near chance.',
+    caption: `Test accuracy of the final model: ${statistic(experiment, cells)} over the runs that completed. A run did not learn if it diverged or ended near chance.`,
     spec: bars(experiment, values, 'final test accuracy (%)', 'linear')
   }
 }
@@ -203,7 +228,7 @@ function finalScore(experiment: Experiment, cells: readonly Cell[]): Figure | un
   return {
     name: `final-${measure}`,
     title: capitalised(name),
-    caption: `The ${name}: mean and 95 % confidence interval over the runs that completed. ${direction} is better.`,
+    caption: `The ${name}: ${statistic(experiment, cells)} over the runs that completed. ${direction} is better.`,
     spec: bars(experiment, values, name, 'linear')
   }
 }
@@ -237,7 +262,7 @@ function throughput(experiment: Experiment, cells: readonly Cell[]): Figure | un
   return {
     name: 'throughput',
     title: 'Throughput',
-    caption: 'Samples per second, summed over all trainers: mean and 95 % confidence interval over seeds.',
+    caption: `Samples per second, summed over all trainers: ${statistic(experiment, cells)} over seeds.`,
     spec: bars(experiment, values, `samples per second${experiment.mode === 'simulated' ? ' of virtual time' : ''}`, 'zero')
   }
 }

@@ -3,6 +3,7 @@ import { learningThreshold } from '../chance.ts'
 import { baselinesOf, hasSpread, isComplete } from '../contrasts.ts'
 import { metricOf } from '../metrics.ts'
 import { loggedNames } from '../scores.ts'
+import { MIN_SEEDS } from '../statistics.ts'
 import { failuresOf, type Results, type Study } from '../study.ts'
 import { subjectOf } from '../subject.ts'
 import { type Cell, classifies, isComparable, primaryCells } from '../summary.ts'
@@ -138,8 +139,8 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
     subjectOf(experiment).readsData ? `Each run trains ${model} on ${range} samples of ${data}${tested}.` : scriptScope(study),
     `Times are ${mode === 'simulated' ? 'virtual (simulated, not measured)' : 'measured'}.`,
     mode === 'simulated' && experiment.arithmetic === undefined && comparesCodecs(experiment) ? 'Encoding and decoding take no time.' : '',
-    seeds.length < 2
-      ? 'One seed gives no confidence intervals, so no difference is tested.'
+    seeds.length < MIN_SEEDS
+      ? 'Fewer than three seeds give no confidence intervals, so no difference is tested.'
       : `A difference is significant if its 95 % confidence interval over ${seeds.length} paired seeds excludes zero. Each comparison has its own chance of 5 % to find a difference where there is none. ${SPEEDUPS}`,
     seedsWithoutEffect(experiment, cells),
     tuning.results.length === 0

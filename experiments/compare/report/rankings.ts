@@ -3,7 +3,7 @@ import { percent } from '../../../common/text/index.ts'
 import { baselinesOf, type Contrast, contrastOf, isComplete } from '../contrasts.ts'
 import { bestFirst, formatRatio, type Metric, metricOf, metrics } from '../metrics.ts'
 import { seriesOf } from '../series.ts'
-import { interval } from '../statistics.ts'
+import { interval, MIN_SEEDS } from '../statistics.ts'
 import { bySeed, type Cell, cellOf, seedCount } from '../summary.ts'
 import type { Experiment, RunResult } from '../types.ts'
 import { list, MAX_NAMED, metricName, paragraph, sentence, shortList } from './wording.ts'
@@ -14,7 +14,7 @@ const ACCURACY_TOLERANCE = 0.01
 const NOTABLE_TRAFFIC_RATIO = 1.2
 
 const UNTESTED = 'cannot be tested, because every seed gives the same values'
-const SINGLE = 'cannot be tested, because that needs two runs on each side'
+const SINGLE = 'cannot be tested, because that needs three runs on each side'
 const STILL_IMPROVING =
   'The curves are still improving, and this comparison has not tuned the rates, so a longer run or another rate may change that order.'
 /** A difference may not last if the last quarter of the samples has still gained this share of it. */
@@ -67,7 +67,7 @@ export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyo
     const values = others.map(cell => `${cell.label} (${value(cell)})`)
     if (base === undefined) return [sentence(values, 'has a result in every run', 'have a result in every run')]
     const opening = `${label} ${verb} ${value(base)}.`
-    if (experiment.seeds.length < 2) return [opening, values.length === 0 ? '' : `The other runs are ${list(values)}.`]
+    if (experiment.seeds.length < MIN_SEEDS) return [opening, values.length === 0 ? '' : `The other runs are ${list(values)}.`]
     const judged = (verdict: Contrast['verdict'] | 'untested') =>
       others.flatMap(cell => {
         const contrast = contrastOf(experiment, metric, base, cell)
@@ -79,7 +79,7 @@ export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyo
       })
     const isOpen = !metric.relative && !experiment.tune && others.some(cell => mayStillChange(experiment, metric, base, cell))
     const { better, worse } = isOpen ? { better: 'ahead', worse: 'behind' } : words[by]
-    const single = values.filter((_, i) => Math.min(seedCount(experiment, base), seedCount(experiment, others[i]!)) < 2)
+    const single = values.filter((_, i) => Math.min(seedCount(experiment, base), seedCount(experiment, others[i]!)) < MIN_SEEDS)
     return [
       opening,
       span(judged('better'), `is ${better}`, `are ${better}`),

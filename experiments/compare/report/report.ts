@@ -79,7 +79,7 @@ export function listElement(heading: string, items: readonly string[]): string {
 export function resultTables(experiment: Experiment, cells: readonly Cell[]): string[] {
   return [
     '<h2>Results</h2>',
-    `<p>Values are the mean over seeds ± the half-width of its 95 % confidence interval (Student's t). Here the baseline is one of the strategies that you have listed, and a speedup above 1 means less time. Speedups and differences have their interval in parentheses. Runs that diverged or did not finish are excluded from the means. The target is ${escaped(targetText(experiment.target))}.</p>`,
+    `<p>Values are the mean over seeds ± the half-width of its 95 % confidence interval (Student's t), which needs three seeds. Here the baseline is one of the strategies that you have listed, and a speedup above 1 means less time. Speedups and differences have their interval in parentheses. Runs that diverged or did not finish are excluded from the means. The target is ${escaped(targetText(experiment.target))}.</p>`,
     ...tables(experiment, cells, 'Learning', own => learningTable(experiment, own)),
     ...tables(experiment, cells, 'Cost of a run', own => costTable(experiment, own)),
     ...tables(experiment, cells, 'Loss and replicas', own => replicaTable(own, experiment))

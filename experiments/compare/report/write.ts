@@ -4,8 +4,8 @@ import type { Store } from '../store.ts'
 import { resultsOf, type Study } from '../study.ts'
 import { type Cell, summarise } from '../summary.ts'
 import { withBaselines } from './against-baselines.ts'
+import { type FigureChoice, reportFigures } from './chosen-figure.ts'
 import type { Figure } from './drawing.ts'
-import { figuresOf, mainFigure } from './figures.ts'
 import { type Finding, findingsOf, scopeOf } from './findings.ts'
 import { renderPng, renderSvg } from './render.ts'
 import { html } from './report.ts'
@@ -29,18 +29,19 @@ const cellsOf = ({ experiment, reported, chance }: Study): Cell[] => summarise(e
  * Writes a study's page, figures, tables and findings. It executes no runs.
  *
  * @returns the cells and the text of `reading.txt`
+ * @throws InvalidParametersError if the chosen figure cannot be drawn; the report then has its usual one
  */
 export async function writeReport(
   study: Study,
   store: Pick<Store, 'path' | 'file'>,
-  signal: AbortSignal
+  signal: AbortSignal,
+  choice?: FigureChoice
 ): Promise<{ cells: Cell[]; summary: string }> {
   const { experiment, tuning } = study
   const cells = cellsOf(study)
   const baselines = withBaselines(study)
   const all = [...cells, ...baselines.cells]
-  const drawn = figuresOf(baselines.experiment, all, tuning)
-  const main = mainFigure(experiment, drawn)?.name
+  const { drawn, main, error } = reportFigures({ experiment: baselines.experiment, cells: all, tuning }, choice, experiment)
   const figures = await writeFigures(drawn, main, store, signal)
   const runs = resultsOf(study)
   const summary = summaryOf(study)
@@ -48,6 +49,7 @@ export async function writeReport(
   store.file('results.parquet', parquet(runs))
   store.file('reading.txt', `${summary}\n`)
   store.file('report.html', html({ study, cells, figures, main }))
+  if (error !== undefined) throw error
   return { cells: all, summary }
 }
 

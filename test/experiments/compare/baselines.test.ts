@@ -55,7 +55,10 @@ t.test('a finding names the best baseline at each target and the cost, and warni
   const summary = summaryOf(found)
   t.match(summary, '1. Against the baselines (constant): The best baseline at the early target is plain allreduce (0.1 s to test loss 4).')
   t.match(summary, 'At the late target it is one machine (0.2 s to test loss 2), whose final test loss is 1.500.')
-  t.match(summary, /gossip .* 1\.00 at the early .* 0\.50 at the late target, and changes the final test loss by \+0\.500/)
+  t.match(
+    summary,
+    /gossip .* 1\.00 \(not tested\) at the early .* 0\.50 .* at the late target, and changes the final test loss by \+0\.500/
+  )
   t.match(summary, /\nWarning: gossip and plain allreduce: a buffer differs$/)
 })
 
@@ -65,7 +68,10 @@ t.test("the ranking by the experiment's own target names the best baseline too",
     const settings = experiment({ strategies: ['gossip'], seeds: 1, metric: 'time', target: { loss: 2 } })
     return summaryOf(await compared(settings, spec => ({ ...result({ spec, losses: losses[spec.label]! }), bytes: 0 })))
   }
-  t.match(await summaryWith([2, 2, 1, 1]), 'The best baseline is one machine (0.2 s), over which gossip has the highest speedup, 2.00.')
+  t.match(
+    await summaryWith([2, 2, 1, 1]),
+    'The best baseline is one machine (0.2 s), over which gossip has the highest speedup, 2.00 (not tested).'
+  )
   t.match(await summaryWith([4, 3, 2, 1]), 'The best baseline is one machine (0.2 s), and no strategy beats it.')
 })
 

@@ -20,6 +20,7 @@ t.teardown(() => rmSync(folder, { recursive: true, force: true }))
 const init = (more: Partial<CompareInit> = {}): CompareInit => ({
   experiment: experiment({
     title: 'A <small> test',
+    seeds: 2,
     model: 'mlp?hidden=8',
     data: 'digits?train=400&test=100',
     trainers: 4,

@@ -1,4 +1,5 @@
 import t from 'tap'
+import { type FigureChoice, reportFigures } from '../../../experiments/compare/report/chosen-figure.ts'
 import { figuresOf, mainFigure } from '../../../experiments/compare/report/figures.ts'
 import { renderSvg } from '../../../experiments/compare/report/render.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
@@ -27,7 +28,7 @@ t.test('a tuned comparison draws both learning rates, the runs that did not lear
   const figures = figuresOf(e, summarise(e, reportedRuns(e, tunedRates(e, tuning)).map(run), [], 0.1), tuning)
   const svg = (name: string) => renderSvg(figures.find(figure => figure.name === name)!.spec)
   const accuracy = await svg('accuracy')
-  t.equal(accuracy.match(/>2 of 2 runs did not learn</g)?.length, 2)
+  t.equal(accuracy.match(/>3 of 3 runs did not learn</g)?.length, 2)
   t.match(accuracy, />tuned learning rate<.*>configured learning rate</s)
   t.match(await svg('learning-rate'), '>final validation accuracy (%)<')
 })
@@ -39,27 +40,72 @@ t.test('a wide band leaves the lines at least two thirds of their panel', async 
     cell({
       losses: [
         [2, 1.9, 0.1],
-        [2, 0.3, 0.9]
+        [2, 0.3, 0.9],
+        [2, 1.1, 0.5]
       ]
     })
   ])
-  t.ok(rows.some(({ low }) => low < -5))
+  t.ok(rows.some(({ low }) => low < -0.5))
   for (const { floor, ceiling } of rows) t.ok(floor < 0.5 && ceiling > 2 && ceiling - floor <= 1.5 * (2 - 0.5), `${floor} to ${ceiling}`)
 })
 
-t.test('a band keeps a width where two seeds cross, and is never narrower than their interval', async t => {
+t.test('a band keeps a width where the seeds cross, and is never narrower than their interval', async t => {
   const rows = rowsOf([
     cell({
       losses: [
         [3.1, 1.9],
-        [2.9, 2.1]
+        [2.9, 2.1],
+        [3, 2]
       ]
     })
   ])
   for (const [i, { mean, high }] of rows.entries()) {
-    const own = 12.706 * Math.abs(0.1 - (0.2 * i) / (rows.length - 1))
-    t.ok(high - mean >= Math.max(own - 1e-9, 0.4), `point ${i} has ± ${high - mean}`)
+    const own = (4.3026 / Math.sqrt(3)) * Math.abs(0.1 - (0.2 * i) / (rows.length - 1))
+    t.ok(high - mean >= Math.max(own - 1e-9, 0.08), `point ${i} has ± ${high - mean}`)
   }
+})
+
+/** Returns the cells of variants whose final losses are about 1, 2, 3 and so on, and differ by 0.1 between seeds. */
+function variants(names: string[], seeds = 3) {
+  const e = experiment({ seeds, strategies: names.map(label => ({ strategy: 'allreduce', label })) })
+  const runs = reportedRuns(e, new Map()).map(spec => result({ losses: [9, 1 + names.indexOf(spec.label) + spec.seed / 10], spec }))
+  return { experiment: e, cells: summarise(e, runs, []) }
+}
+
+t.test('more than three lines have bars at their ends instead of bands, and two seeds have neither', async t => {
+  const marks = async (names: string, seeds?: number) => {
+    const figure = reportFigures(variants([...names], seeds)).drawn.find(({ name }) => name === 'loss-by-samples')!
+    const svg = await renderSvg(figure.spec)
+    const count = (mark: string) => svg.split(`aria-roledescription="${mark} mark"`).length - 1
+    return { bands: count('area'), bars: count('rule'), lines: count('line'), caption: figure.caption }
+  }
+  t.match(await marks('abc'), { bands: 3, bars: 0, lines: 3, caption: /Bands show the 95 %/ })
+  t.match(await marks('abcdefg'), { bands: 0, bars: 7, lines: 7, caption: /The bar at the end/ })
+  for (const { name, caption, spec } of reportFigures(variants([...'abcd'], 2)).drawn) {
+    t.notMatch(caption, '95 %', name)
+    t.notOk(spec['data'].values.some(({ low, high }) => low < high))
+  }
+})
+
+t.test('the main figure has the chosen curves, order and labels, and the report keeps the whole one', async t => {
+  const study = variants(['a', 'H = 8', 'H', 'd'])
+  const choice = { name: 'loss-by-samples', curves: ['d', 'H = 8=<b>Local</b>', 'H=x=1'], xLabel: 'images', yLabel: 'cross-entropy' }
+  const { drawn, main } = reportFigures(study, choice)
+  const { spec } = drawn.find(({ name }) => name === main)!
+  const ends = new Map(spec['data'].values.map(({ strategy, mean }) => [strategy, Math.floor(mean)]))
+  t.same(Object.fromEntries(ends), { d: 4, '<b>Local</b>': 2, 'x=1': 3 })
+  const svg = await renderSvg(spec)
+  for (const text of ['>images<', '>cross-entropy<', />d<.*>&lt;b&gt;Local&lt;\/b&gt;<.*>x=1</s]) t.match(svg, text)
+  t.notMatch(svg, /"a"|>a<|>test loss</)
+  t.match(await renderSvg(drawn.find(({ name }) => name === 'loss-by-samples')!.spec), />test loss<.*>a</s)
+
+  const refusals: [FigureChoice, RegExp][] = [
+    [{ name: 'pie' }, /no figure 'pie'; use one of .*loss-by-time/],
+    [{ curves: ['e'] }, /'e' names no curve; use one of 'a', 'H = 8', 'H', 'd'/],
+    [{ curves: ['a='] }, /empty label/],
+    [{ curves: ['a=d', 'd'] }, /only once/]
+  ]
+  for (const [wrong, message] of refusals) t.match(reportFigures(study, wrong), { main: /^(?!chosen)/, error: { exitCode: 2, message } })
 })
 
 t.test('panels share an axis unless that flattens one of them', async t => {

@@ -28,7 +28,7 @@ t.test('a difference is reported if its confidence interval excludes zero', asyn
   t.match(text, /12,000 samples .* Times are virtual \(simulated, not measured\).* 4 paired seeds.* No reported run diverged or ended near/)
 })
 
-t.test('nothing is claimed from noise, from a rounding error, or from one seed', async t => {
+t.test('nothing is claimed from noise, from a rounding error, or from fewer than three seeds', async t => {
   const noise = [0.2, -0.3, 0.25, -0.2]
   const noisy = ofGossip(seed => ({ timeToTarget: 1000 * (1 + noise[seed - 1]!), accuracy: 0.9 + noise[seed - 1]! / 50 }))
   const rounded = ofGossip(() => ({ timeToTarget: 1000.001, accuracy: 0.900001 }))
@@ -37,8 +37,9 @@ t.test('nothing is claimed from noise, from a rounding error, or from one seed',
     t.notMatch(text, /faster|slower|accurate/)
   }
   const single = read({ seeds: 1 }, noisy)
-  t.match(single, /The other runs are gossip \(1\.2 s\).*One seed gives no confidence intervals/s)
+  t.match(single, /The other runs are gossip \(1\.2 s\).*Fewer than three seeds give no confidence intervals/s)
   t.notMatch(single, /faster|slower|significant/)
+  t.notMatch(read({ seeds: 2 }, noisy), /faster|slower|significant|\[/)
 })
 
 t.test('a difference in accuracy comes with its interval, and with a warning if the numbers of samples differ', async t => {

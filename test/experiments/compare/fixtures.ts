@@ -10,7 +10,7 @@ export const versions: Versions = { gradmesh: '0', code: 'c', onnxruntime: '1', 
 
 export function experiment(settings: Record<string, unknown> = {}): Experiment {
   return experimentOf(
-    { strategies: ['allreduce', 'gossip'], baselines: false, seeds: 2, tuneSeeds: [1001], target: { loss: 1 }, ...settings },
+    { strategies: ['allreduce', 'gossip'], baselines: false, seeds: 3, tuneSeeds: [1001], target: { loss: 1 }, ...settings },
     'a test'
   )
 }

@@ -28,14 +28,16 @@ t.test('runs are paired by seed', async t => {
   const a = new Map([
     [1, 10],
     [2, 20],
-    [3, 30]
+    [3, 30],
+    [5, 40]
   ])
   const b = new Map([
     [1, 5],
     [2, 10],
-    [4, 1]
+    [4, 1],
+    [5, 20]
   ])
-  t.equal(paired(a, b).n, 2)
+  t.equal(paired(a, b).n, 3)
   const { ratio, low, high } = pairedRatio(a, b)
   t.ok(Math.abs(ratio - 0.5) < 1e-12)
   t.ok(Math.abs(low! - 0.5) < 1e-9 && Math.abs(high! - 0.5) < 1e-9)
@@ -63,5 +65,5 @@ t.test('a curve is the mean of the interpolated runs, in which a shorter one kee
   t.match(points.at(-1), { x: 400, mean: 0.5 })
   t.ok(Math.abs(points[0]!.mean - 3) < 1e-12)
   t.ok(Math.abs(points[20]!.mean - 2) < 1e-12)
-  t.ok(points[20]!.low < 2 && points[20]!.high > 2)
+  t.match(points[20], { low: points[20]!.mean, high: points[20]!.mean }, 'two runs give no interval')
 })

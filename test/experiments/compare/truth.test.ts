@@ -112,8 +112,8 @@ t.test('groups with different seeds, sizes and spreads differ in at most 5 % of 
   const share = (verdicts, draw) =>
     Array.from({ length: 2000 }, draw).filter(cells => verdicts.includes(contrastOf(of, metrics.loss, ...cells).verdict)).length / 2000
   for (const [few, many] of [
-    [2, 2],
-    [2, 8],
+    [3, 3],
+    [3, 8],
     [4, 5]
   ]) {
     const rate = share(['better', 'worse'], () => [group(0, few, 0.1), group(100, many, 0.02)])

@@ -90,7 +90,7 @@ t.test('a loss of accuracy that comes from tuning for time is marked as such', a
 
 t.test('runs that did not learn at the configured learning rate are reported next to the tuned ones', async t => {
   const { text } = await compared({}, ({ label, lr }) => ({ diverged: label === 'gossip' && lr >= 0.1 }))
-  t.match(text, /^1\. Runs that did not learn: At the configured learning rates, gossip \(2 of 2 runs: 2 diverged\) did not learn\./)
+  t.match(text, /^1\. Runs that did not learn: At the configured learning rates, gossip \(3 of 3 runs: 3 diverged\) did not learn\./)
   t.match(text, 'At the tuned rates, which the other findings use, every run learned.')
   t.match(text, 'At the configured rates, some runs miss the target for gossip.')
 })
