@@ -3,7 +3,7 @@ import type { VNode } from 'preact'
 import type { JobStatus, JobSummary } from '../../api-types.ts'
 import { jobPath, usePollAll } from './client.ts'
 import { Badge, Card, colorOf, Empty, matches, Notice, Search, Swatch } from './components.tsx'
-import { duration, elapsedOf, isFinished, jobName, taskOf } from './format.ts'
+import { duration, elapsedOf, isFinished, jobName, programOf, taskOf } from './format.ts'
 import { describeJob } from './jobs-page.tsx'
 import { MetricCharts } from './metric-charts.tsx'
 import { link, setQuery } from './route.ts'
@@ -36,7 +36,8 @@ export function ComparePage({ jobs, query }: { jobs: JobStatus[]; query: URLSear
       return [job.job, { label: ambiguous ? `${jobName(job)} (${job.job})` : jobName(job), color: colorOf(ids.indexOf(job.job)) }]
     })
   )
-  const settings = new Map(selected.map(job => [job, settingsOf(job)]))
+  // A node, and so a fetched run, knows a model's file only by its name.
+  const settings = new Map(selected.map(job => [job, settingsOf(job).set('model', programOf(job)?.replace(/^\/.*\//, '') ?? '')]))
   const differing = namesThatDiffer([...settings.values()]).filter(name => !['name', 'resume', 'scriptArgs'].includes(name))
   const args = new Map(selected.map(job => [job, argumentsOf(job)]))
   const inputs = [

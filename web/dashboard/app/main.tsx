@@ -20,8 +20,18 @@ const RUN_PAGES = { jobs: 'Runs', compare: 'Compare' }
 const THEME_KEY = 'gradmesh.theme'
 const THEMES = ['system', 'light', 'dark']
 
-function App(): VNode {
+/** Starts the app anew whenever it gets another token. */
+function Root(): VNode {
   const [offered, forgetOffered] = useOfferedToken()
+  const [signIns, setSignIns] = useState(0)
+  const onSignedIn = (): void => {
+    forgetOffered()
+    setSignIns(n => n + 1)
+  }
+  return <App key={signIns} {...{ offered, onSignedIn }} />
+}
+
+function App({ offered, onSignedIn }: { offered: string | undefined; onSignedIn(): void }): VNode {
   const route = useRoute()
   const jobs = usePoll<JobStatus[]>('jobs', { everyMs: 1500 })
   // Another server may have taken the port while the connection was lost.
@@ -38,7 +48,7 @@ function App(): VNode {
 
   const isSignedIn = jobs.value !== undefined && jobs.error?.status !== 401
   if (offered !== undefined || jobs.error?.status === 401)
-    return <SignIn key={offered} offered={offered} onCancel={isSignedIn ? forgetOffered : undefined} />
+    return <SignIn key={offered} {...{ offered, onSignedIn }} hasValidToken={isSignedIn} />
   const [tone, connection] = jobs.error
     ? ['bad', 'Disconnected']
     : hasNode
@@ -139,4 +149,4 @@ function ThemeButton(): VNode {
 
 applyTheme()
 matchMedia('(prefers-color-scheme: dark)').addEventListener('change', applyTheme)
-render(<App />, document.body)
+render(<Root />, document.body)

@@ -7,18 +7,16 @@ import { Notice } from './components.tsx'
 interface Props {
   /** The token of the link that was opened. */
   offered: string | undefined
-  /** It is given if the saved token still works. */
-  onCancel: (() => void) | undefined
+  /** Whether the saved token still works. */
+  hasValidToken: boolean
+  onSignedIn(): void
 }
 
-export function SignIn({ offered, onCancel }: Props): VNode {
+export function SignIn({ offered, hasValidToken, onSignedIn }: Props): VNode {
   const [token, setToken] = useState('')
   const [problem, setProblem] = useState<string>()
   const attempt = (candidate: string, subject: string): void => {
-    adoptToken(candidate).then(
-      () => location.reload(),
-      (error: Error) => setProblem(`${subject} was not accepted. ${error.message}`)
-    )
+    adoptToken(candidate).then(onSignedIn, (error: Error) => setProblem(`${subject} was not accepted. ${error.message}`))
   }
   useEffect(() => {
     if (offered !== undefined) attempt(offered, "The link's token")
@@ -48,8 +46,8 @@ export function SignIn({ offered, onCancel }: Props): VNode {
         <button type="submit" class="primary">
           Continue
         </button>
-        {onCancel && (
-          <button type="button" onClick={onCancel}>
+        {hasValidToken && (
+          <button type="button" onClick={onSignedIn}>
             Keep the saved token
           </button>
         )}
