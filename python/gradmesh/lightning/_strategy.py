@@ -538,10 +538,11 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     def __take_metrics_from_main(self) -> dict[str, float]:
         assert self.job is not None
-        self.__progress.metrics = self.job.from_main(self.__metrics())
+        metrics: dict[str, float] = self.job.from_main(self.__metrics())
+        self.__progress.metrics = metrics
         if self.__recorder.shares_metrics:
             self.__recorder.metrics.take_from_main(self.job)
-        return self.__progress.metrics
+        return metrics
 
     def __metrics(self) -> dict[str, float]:
         return {name: float(value) for name, value in numbers_in(self.__trainer.callback_metrics).items()}

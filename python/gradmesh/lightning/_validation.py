@@ -58,7 +58,8 @@ class DividedValidation:
         # With a loader that has no length, Lightning asks for each batch before it computes the previous one.
         is_divided = compat.validates_in_sequence(trainer) and all(isinstance(loader, StandIn) for loader in loaders)
         if not (is_divided and (shares_effects() or list(trainer.num_val_batches) == [len(stand_in)])):
-            return iter(stand_in.loader)
+            batches: Iterator[Any] = iter(stand_in.loader)
+            return batches
         return self._divided(stand_in.loader, loaders.index(stand_in))
 
     def _divided(self, loader: Any, loader_index: int) -> Iterator[Any]:
