@@ -150,9 +150,9 @@ class Engine(unittest.TestCase):
                 loss = expected(model(x))
                 loss.backward()
                 close(outcome["lossSum"] / outcome["denominator"], loss.item())
-                close(trainer.gradients[:-4] / outcome["denominator"], flat_gradients(model))
+                close(trainer.gradients[:15] / outcome["denominator"], flat_gradients(model))
         trainer.step(trainer.batch(x, torch.full((6,), -1)))
-        self.assertEqual(trainer.gradients.tolist(), [0] * 18 + [6], "a batch without labels has no gradient")
+        self.assertEqual(trainer.gradients.tolist(), [0] * 20 + [6], "a batch without labels has no gradient")
 
     def test_a_loss_with_class_weights_does_not_depend_on_how_a_batch_is_split(self):
         x, y = samples(0)[0], torch.tensor([0, 0, 1, 2, 2, 1])
@@ -171,7 +171,7 @@ class Engine(unittest.TestCase):
                 loss.backward()
                 for index, part in enumerate(parts):
                     trainer.step(part, index=index, pieces=3)
-                close(trainer.gradients[:-4] / trainer.gradients[-3], flat_gradients(model))
+                close(trainer.gradients[:15] / trainer.gradients[-3], flat_gradients(model))
                 outcomes = [trainer.call("evaluate", batch=part, parameters=trainer.places["parameters"]) for part in parts]
                 sums = {key: sum(outcome[key] for outcome in outcomes) for key in ("lossSum", "denominator", "correct", "labelCount")}
                 close(sums["lossSum"] / sums["denominator"], loss.item())

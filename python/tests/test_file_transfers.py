@@ -181,7 +181,7 @@ class Downloads(unittest.TestCase):
             for _ in range(2):
                 trainer.step(trainer.batch(*samples(0)))
         self.assertEqual(
-            [text.split(" (")[0] for text in cuda.details("warn")], [f"{n} bytes of host memory could not be pinned" for n in (60, 76)]
+            [text.split(" (")[0] for text in cuda.details("warn")], [f"{n} bytes of host memory could not be pinned" for n in (68, 84)]
         )
 
     def test_a_download_waits_for_every_stream_that_wrote_gradients(self):
@@ -306,7 +306,8 @@ class Batches(unittest.TestCase):
             losses = [trainer.step(parts[0] | {"upcoming": parts[1:]})["lossSum"]]
             for batch in parts[1:]:
                 data._next[1].result(60)
-                uploads = len(cuda.details("upload"))
+                # A step also uploads which parameters it has used, on its own stream.
+                uploads = sum(own.stream is cuda.details("upload")[0].stream for own in cuda.details("upload"))
                 self.assertEqual(uploads, 2 * len(losses) + 2, "the inputs and the labels are on their way before their step")
                 losses.append(trainer.step(batch)["lossSum"])
         self.assertEqual(losses, expected)

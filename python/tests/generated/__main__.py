@@ -3,6 +3,7 @@
 import argparse
 import json
 import math
+import multiprocessing
 import os
 import sys
 import time
@@ -45,6 +46,8 @@ def report_failure(key: int | str, case: Case, outcome: Outcome, arguments: argp
 
 
 def main() -> int:
+    # The scripts have no guard for `__main__`, which Python's default start method needs.
+    multiprocessing.set_start_method("fork")
     arguments = parse_arguments()
     keys = arguments.seeds or range(arguments.first, arguments.count)
     if arguments.traits is not None:
