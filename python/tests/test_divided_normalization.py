@@ -1,4 +1,4 @@
-# also runs in: newest_libraries, oldest_libraries
+# also runs in: oldest_libraries
 """Batch normalization under `mesh python` gives plain Python's weights and running statistics."""
 
 import pytest

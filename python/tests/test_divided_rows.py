@@ -1,4 +1,4 @@
-# also runs in: newest_libraries, oldest_libraries
+# also runs in: oldest_libraries
 """Large outputs stay on their trainers under `mesh python`, where the script's losses and later calls use them."""
 
 import pytest

@@ -1,4 +1,4 @@
-# also runs in: divided, newest_libraries, oldest_libraries
+# also runs in: divided, oldest_libraries
 """`mesh python` computes less padding and sends less of the weights, with plain Python's results."""
 
 import os

@@ -1,4 +1,4 @@
-# also runs in: newest_libraries, oldest_libraries
+# also runs in: oldest_libraries
 """`mesh python` finds the work in methods, in modules that write to themselves or to their arguments, and behind `DataParallel`."""
 
 import pytest

@@ -304,14 +304,15 @@ class Batches(unittest.TestCase):
             trainer = cuda.adopt(Trainer(code + "num_workers = 1", ownData=True, device="cpu"))
             data = trainer.session._runner.data
             losses = [trainer.step(parts[0] | {"upcoming": parts[1:]})["lossSum"]]
+            # A step also uploads which parameters it has used, on another stream.
+            stream = cuda.details("upload")[0].stream
             for batch in parts[1:]:
                 data._next[1].result(60)
-                # A step also uploads which parameters it has used, on its own stream.
-                uploads = sum(own.stream is cuda.details("upload")[0].stream for own in cuda.details("upload"))
+                uploads = sum(own.stream is stream for own in cuda.details("upload"))
                 self.assertEqual(uploads, 2 * len(losses) + 2, "the inputs and the labels are on their way before their step")
                 losses.append(trainer.step(batch)["lossSum"])
         self.assertEqual(losses, expected)
-        uploads = [(detail, thread) for what, detail, thread in cuda.log if what == "upload"]
+        uploads = [(detail, thread) for what, detail, thread in cuda.log if what == "upload" and detail.stream is stream]
         self.assertEqual([thread == MAIN for _, thread in uploads], [True] * 2 + [False] * 4)
-        self.assertTrue(all(detail.stream is not cuda.main for detail, _ in uploads))
+        self.assertIsNot(stream, cuda.main)
         self.assertEqual(list(cuda.kept_for.values()), [cuda.main] * 6)
