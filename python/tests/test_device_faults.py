@@ -55,7 +55,7 @@ CRASHING_WORKER = """
 import ctypes, torch
 from gradmesh_engine.data.reader import trainer_workers
 def decode(_): ctypes.string_at(0)
-loader = torch.utils.data.DataLoader([1], num_workers=1, collate_fn=decode)
+loader = torch.utils.data.DataLoader([1], num_workers=1, collate_fn=decode, multiprocessing_context="fork")
 loader.worker_init_fn = trainer_workers(loader, pinned=False)["worker_init_fn"]
 batches = iter(loader)
 for worker in torch.multiprocessing.active_children(): worker.join()

@@ -80,20 +80,22 @@ class Wide(Deep):
     def script(self):
         """Also returns the most bytes that a pass has freed after `record_stream`, which CUDA's allocator cannot reuse at once."""
         self.set_up("cuda")
-        recorded, most, record = [], 0, torch.Tensor.record_stream
+        most, record = 0, torch.Tensor.record_stream
 
         def note(tensor, stream):
-            recorded.append((StorageWeakRef(tensor.untyped_storage()), tensor.nbytes))
+            note.recorded.append((StorageWeakRef(tensor.untyped_storage()), tensor.nbytes))
             record(tensor, stream)
 
+        # As a variable of the script, the list would have to be combined between trainers.
+        note.recorded = []
         torch.Tensor.record_stream = note
         job = gradmesh.attach(self.model, self.optimizer)
         for _ in job.epochs(self.epochs):
             for step in job.steps(self.loader, 2):
                 for batch in step:
-                    recorded.clear()
+                    note.recorded.clear()
                     self.loss(batch).backward()
-                    most = max(most, sum(size for storage, size in recorded if storage.expired()))
+                    most = max(most, sum(size for storage, size in note.recorded if storage.expired()))
                     # No version and no checksum shows this change, so it must not overlap a download.
                     self.model[-2].weight.grad.data.neg_().neg_()
                 self._update()
