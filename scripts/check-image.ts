@@ -117,7 +117,7 @@ async function check(): Promise<void> {
     assert.match(doctor, /addon: kernels/)
     await run('python', '-c', 'from gradmesh import connect')
     await run('grep', '--quiet', '^onnxruntime-node ', '/opt/gradmesh/share/gradmesh/THIRD-PARTY-NOTICES.txt')
-    report("the image has an unprivileged user, the addon and the Python package")
+    report('the image has an unprivileged user, the addon and the Python package')
 
     await run('mesh', 'key', 'new', '/run/keys/mesh.key')
     const one = await startNode(first)

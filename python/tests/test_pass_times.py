@@ -52,7 +52,7 @@ def replies(monkeypatch):
 def test_a_script_reports_its_passes_at_two_sizes_and_its_other_code(replies):
     # An earlier test may have compiled a model in this process.
     counters.clear()
-    local_job.train(script, 2, timesTrials=True)
+    local_job.train(script, 2, timesTrials=True, localBatchNorm=True)
     times = [reply["times"] for reply in replies if "times" in reply]
     assert [one["passes"] for one in times] == [[[6, 12, 160]]] * 8
     assert {tuple(trial) for one in times for trial in one.get("trials", [])} == {(8, 180), (4, 140)}

@@ -19,7 +19,7 @@ const LAUNCHER = fileURLToPath(new URL('../../cli/launcher.mjs', import.meta.url
 const prefix = process.env['GRADMESH_CUDA']
 
 /** The value for tap's `skip` option: false if the stand-in is installed, and otherwise the reason. */
-export const skip: string | false = prefix ? false : "set GRADMESH_CUDA to a folder with the package onnxruntime-gpu; see CONTRIBUTING.md"
+export const skip: string | false = prefix ? false : 'set GRADMESH_CUDA to a folder with the package onnxruntime-gpu; see CONTRIBUTING.md'
 
 /** The calls after which the host has waited for the device. */
 const SYNCHRONIZATIONS = /^(cuda(Stream|Device|Event)Synchronize|cuStreamSynchronize|cudaMemcpy|finishedPolls)$/

@@ -28,7 +28,7 @@ struct Message {
 enum class Framing : uint8_t {
   /** Each message has its full size. */
   fixed,
-  /** Each message follows its length, and a shorter one has coded exponents. Releases 0.6.0 and 0.7.0 use this over TCP. */
+  /** Each message follows its length, and a shorter one has coded exponents. Jobs without a script use this over TCP. */
   lengths,
   /** A shorter message comes from a `Packer`. Over TCP, its length is encrypted, because it shows which rows of an embedding are in use. */
   packed

@@ -13,6 +13,10 @@ from .patching import replaced
 
 Function = Callable[..., Any]
 
+# In later versions of PyTorch, `checkpoint()` calls the one with the suffix.
+_GENERATOR = "_checkpoint_without_reentrant_generator"
+_GENERATOR = f"{_GENERATOR}_impl" if hasattr(checkpoint, f"{_GENERATOR}_impl") else _GENERATOR
+
 # PyTorch's own function, which the patch below hides.
 plain_batch_norm: Function = torch.batch_norm
 batch_norm_backward: Function = torch.ops.aten.native_batch_norm_backward.default
@@ -46,7 +50,7 @@ def intercepting_batch_norm(normalize: Callable[[Normalization], torch.Tensor | 
 @contextlib.contextmanager
 def wrapping_checkpoints(wrap: Callable[[Function], Function]) -> Iterator[None]:
     """Patches `checkpoint()`, so that a backward pass repeats `wrap(function)`. A reentrant one also calls that in its forward pass."""
-    reentrant, generator = checkpoint.CheckpointFunction.apply, checkpoint._checkpoint_without_reentrant_generator
+    reentrant, generator = checkpoint.CheckpointFunction.apply, getattr(checkpoint, _GENERATOR)
     with _replacing_checkpoints(
         lambda function, *args: reentrant(wrap(function), *args),  # type: ignore[no-untyped-call]
         lambda function, *args, **kwargs: generator(wrap(function), *args, **kwargs),
@@ -60,9 +64,7 @@ def without_checkpoints() -> contextlib.AbstractContextManager[None]:
 
 
 def _replacing_checkpoints(reentrant: Function, generator: Function) -> contextlib.AbstractContextManager[None]:
-    return replaced(
-        checkpoint, CheckpointFunction=types.SimpleNamespace(apply=reentrant), _checkpoint_without_reentrant_generator=generator
-    )
+    return replaced(checkpoint, CheckpointFunction=types.SimpleNamespace(apply=reentrant), **{_GENERATOR: generator})
 
 
 def will_run(node: Any) -> bool:

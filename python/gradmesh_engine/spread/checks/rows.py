@@ -128,8 +128,14 @@ class _Memo(dict[int, Any]):
         super().__init__(items)
         self._kept = kept
 
+    def __contains__(self, key: object) -> bool:
+        return super().__contains__(key) or key in self._kept
+
+    def __missing__(self, key: int) -> Any:
+        return self._kept[key]
+
     def get(self, key: int, default: Any = None) -> Any:
-        return self[key] if key in self else self._kept.get(key, default)
+        return self[key] if key in self else default  # noqa: SIM401
 
 
 @dataclass
