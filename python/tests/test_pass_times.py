@@ -13,10 +13,11 @@ from gradmesh_engine import waits
 
 
 def script(compiles=False, workers=0):
-    spent = []
-    waits.time = types.SimpleNamespace(perf_counter=lambda: sum(spent) / 1e3, perf_counter_ns=lambda: sum(spent) * 1e6)
+    # The trainers would take turns if the inner loop recorded this in a variable.
+    spend = [].append
+    waits.time = types.SimpleNamespace(perf_counter=lambda: sum(spend.__self__) / 1e3, perf_counter_ns=lambda: sum(spend.__self__) * 1e6)
     vars(waits.script_clock).update(_statistics=None, _origin=0)
-    spent.append(5000)
+    spend(5000)
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(3, 5), torch.nn.BatchNorm1d(5), torch.nn.Dropout(), torch.nn.Linear(5, 1))
     forward = torch.compile(model, backend="eager") if compiles else model
@@ -26,12 +27,12 @@ def script(compiles=False, workers=0):
     for _ in job.epochs(1):
         for step in job.steps(loader):
             for inputs in step:
-                spent.append(100 + 10 * len(inputs))
+                spend(100 + 10 * len(inputs))
                 forward(inputs).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
-            spent.append(7)
-    spent.append(300)
+            spend(7)
+    spend(300)
     return model.state_dict()
 
 

@@ -10,12 +10,14 @@ import sys
 import types
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from typing import Any, Protocol
 
 import torch
 from torch import nn
 from torch.nn.modules import module as module_internals
 from torch.overrides import _get_current_function_mode_stack
+from torch.utils._config_module import ConfigModule
 
 from .patching import replaced
 from .torch import is_checkpointing
@@ -176,6 +178,13 @@ def compiler_settings(value: Any) -> dict[str, Any] | None:
         return None
     options = {key: option for key, option in getattr(backend, "config", {}).items() if "cudagraphs" not in key}
     return {"backend": name, "dynamic": getattr(backend, "dynamic", None), "options": options or None}
+
+
+@functools.lru_cache(maxsize=256)
+def is_setting(variable: ContextVar[Any]) -> bool:
+    """Whether a context variable holds one of the settings of PyTorch's compiler."""
+    modules: list[Any] = [module for module in list(sys.modules.values()) if issubclass(type(module), ConfigModule)]
+    return any(entry.user_override is variable for module in modules for entry in module._config.values())
 
 
 def after_backward_pass(callback: Callable[[], None]) -> None:

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from ...compat.torch import without_compiling
-from ...compat.torch_calls import enclosing_recurrent_layers, is_compiled_in_place, plain_call, unobserved
+from ...compat.torch_calls import enclosing_recurrent_layers, is_compiled_in_place, is_setting, plain_call, unobserved
 from ...introspection import graph_nodes, storage_address
 from ..copies.arguments import Arguments
 from ..copies.modes import Modes
@@ -211,7 +211,7 @@ class Subject:
 
 
 def collectors() -> list[Any]:
-    return [value for value in contextvars.copy_context().values() if type(value) in (dict, list)]
+    return [value for key, value in contextvars.copy_context().items() if type(value) in (dict, list) and not is_setting(key)]
 
 
 def as_numbers(values: Sequence[Any]) -> list[float]:

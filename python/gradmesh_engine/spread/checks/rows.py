@@ -135,7 +135,7 @@ class _Memo(dict[int, Any]):
         return self._kept[key]
 
     def get(self, key: int, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401
+        return self[key] if key in self else default
 
 
 @dataclass
