@@ -46,12 +46,14 @@ def test_a_change_after_many_steady_calls_gives_plain_results(tmp_path, name):
 
 def test_a_compiled_module_runs_compiled_in_its_steady_parts(tmp_path):
     before = """
-    runs = []
+    # Once Lightning is imported, the module refers to its backend. A count in the script's variables would be a change of the module.
+    import sys
+    sys.runs = []
     def backend(graph, _):
-        return lambda *given: (runs.append(1), graph(*given))[1]
+        return lambda *given: (sys.runs.append(1), graph(*given))[1]
     model = torch.compile(model, backend=backend)
     """
-    result = compare(tmp_path, loop("pass", before, after="print(len(runs) >= 12)", steps=16))
+    result = compare(tmp_path, loop("pass", before, after="print(len(sys.runs) >= 12)", steps=16))
     assert result.whole == {} and "True" in result.printed
 
 
