@@ -162,6 +162,8 @@ needs_examples() { use_python; }
 # The guide's commands download their data with apt-get.
 step_examples() {
   three_attempts as_root apt-get update -qq
+  # gensim has no wheel for this Python, so pip compiles it.
+  three_attempts "$GRADMESH_PYTHON" -m pip install --quiet 'gensim>=4.4'
   run_suite test:pretrained --no-skips --minutes 30 test/pretrained/examples/
 }
 

@@ -1,4 +1,4 @@
-# also runs in: oldest_libraries
+# also runs in: divided, oldest_libraries
 """Batch normalization under `mesh python` gives plain Python's weights and running statistics."""
 
 import pytest
@@ -73,7 +73,9 @@ def source_for(name):
 
 @pytest.mark.parametrize("name", VARIANTS)
 @pytest.mark.parametrize(
-    ("trainers", "schedule"), [(1, None), (1, {8: "kill"}), (2, {8: "kill", 13: "kill"})], ids=["steady", "lost", "one of two lost"]
+    ("trainers", "schedule"),
+    [(1, None), pytest.param(1, {8: "kill"}, marks=pytest.mark.slow), (2, {8: "kill", 13: "kill"})],
+    ids=["steady", "lost", "one of two lost"],
 )
 def test_batch_normalization_is_divided_with_plain_results(tmp_path, name, trainers, schedule):
     result = compare(tmp_path, source_for(name), trainers, schedule=schedule)

@@ -1,4 +1,4 @@
-# also runs in: oldest_libraries
+# also runs in: divided, oldest_libraries
 """Large outputs stay on their trainers under `mesh python`, where the script's losses and later calls use them."""
 
 import pytest
@@ -66,7 +66,11 @@ def test_a_loss_runs_where_its_rows_are(tmp_path, name, schedule):
 
 
 @pytest.mark.parametrize("name", FETCHED | IN_PLACE)
-@pytest.mark.parametrize(("rows", "options"), [(5, {"schedule": {9: "kill"}}), (6, {"own_share": 0})], ids=["lost", "no rows here"])
+@pytest.mark.parametrize(
+    ("rows", "options"),
+    [(5, {"schedule": {9: "kill"}}), pytest.param(6, {"own_share": 0}, marks=pytest.mark.slow)],
+    ids=["lost", "no rows here"],
+)
 def test_any_use_of_an_output_has_plain_results(tmp_path, name, rows, options):
     assert compare(tmp_path, LOOP.format(rows=rows, loss=(FETCHED | IN_PLACE)[name]), 2, **options).divided
 
