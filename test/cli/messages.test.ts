@@ -5,6 +5,7 @@ import t, { type Test } from 'tap'
 import { withShareDataAdvice, withSharingAdvice } from '../../files/sharing/advice.ts'
 import type { JobEvent } from '../../node/service-types.ts'
 import { describeUnsent } from '../../training/trainer/script/start-up.ts'
+import { until } from '../processes/cluster.ts'
 import { TestWorld } from './world.ts'
 
 const job = 'job-1'
@@ -53,7 +54,8 @@ t.test('after mesh stop, the run folder of a command that had stopped following 
   t.equal(await state(), 'running')
   await world.mesh('stop', job)
   t.equal(world.stdout.lines.at(-1), 'resume with: npx mesh train --resume runs/first --env TOKEN')
-  t.equal(await state(), 'stopped')
+  // The server asks the node at most once in a second.
+  await until('the run to be shown as stopped', async () => (await state()) === 'stopped')
   world.interrupt()
   await ui
 })

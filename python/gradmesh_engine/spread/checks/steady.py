@@ -77,6 +77,7 @@ class _Recording:
     # The first access to each member of a module, and for the id of each tensor, how many of them precede its first use.
     accesses: list[tuple[nn.Module, str]]
     accesses_before: dict[int, int]
+    has_run: bool = False
 
 
 @dataclass
@@ -190,6 +191,10 @@ class Recordings:
             self._can_compile = False
             generators.restore()
             return self._run(work, recording, found)
+        if is_compiled and subject.is_trainer and not recording.has_run and subject.state.find_change() is not None:
+            # The compiler has marked the parameters, which the next traced part would take for its own change.
+            subject.state.record()
+        recording.has_run = True
         tensors, form = flatten_output(output, subject.state.seen, containers)
         denominators = as_numbers([found.get(place, count) for place, count in enumerate(recording.denominators)])
         part = Part(output, tensors, form, recording.summary, denominators, after, subject.shared_noise, is_compiled=is_compiled)
