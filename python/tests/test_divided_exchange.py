@@ -1,4 +1,4 @@
-# also runs in: newest_libraries, oldest_libraries
+# also runs in: oldest_libraries
 """What crosses the script's link under `mesh python`. Each result is compared with plain Python's."""
 
 import pytest

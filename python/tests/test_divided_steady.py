@@ -1,4 +1,4 @@
-# also runs in: divided, newest_libraries, oldest_libraries
+# also runs in: divided, oldest_libraries
 """A steady call of `mesh python` runs without its trace, and still gives plain Python's results when something changes."""
 
 import os

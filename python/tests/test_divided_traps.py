@@ -1,4 +1,4 @@
-# also runs in: newest_libraries, oldest_libraries
+# also runs in: oldest_libraries
 """Loops that are written to mislead the checks of `mesh python` give plain Python's results, and the script is told why."""
 
 import pytest

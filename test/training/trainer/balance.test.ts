@@ -137,7 +137,7 @@ t.test('with --balance, --batch limits the micro-batches, and a resumed run keep
 
 t.test('settings that an unequal split would change are refused', async t => {
   const refused: [JobFlags, RegExp][] = [
-    [{ globalBatch: undefined }, /needs --global-batch/],
+    [{ globalBatch: undefined, trainers: 2 }, /needs --global-batch/],
     [{ strategy: 'gossip' }, /--strategy gossip/],
     [{ strategy: 'diloco' }, /--strategy diloco/],
     [{ backupWorkers: 1 }, /--backup-workers/],
