@@ -492,8 +492,10 @@ void emulated_start(int devices, int64_t bytes) {
   for (const c10::OperatorName& name : dispatcher.getAllOpNames()) {
     const auto op = dispatcher.findOp(name);
     const bool isSpecial = isOneOf(name.name, {"aten::copy_", "aten::record_stream", "aten::convolution", "aten::convolution_backward"});
+    // NOLINTBEGIN(bugprone-unchecked-optional-access): the dispatcher has just listed the operator.
     if (name.name.rfind("aten::", 0) != 0 || op->hasKernelForDispatchKey(c10::DispatchKey::CUDA)) continue;
     if (!op->hasKernelForDispatchKey(c10::DispatchKey::CPU) && !(isSpecial && name.overload_name.empty())) continue;
+    // NOLINTEND(bugprone-unchecked-optional-access)
     auto kernel = c10::KernelFunction::makeFromBoxedFunction<&runOnHost>();
     // An operator stays registered for as long as its handle exists.
     new auto(dispatcher.registerImpl(name, c10::DispatchKey::CUDA, std::move(kernel), std::nullopt, nullptr, "emulated CUDA"));

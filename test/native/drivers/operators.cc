@@ -107,7 +107,7 @@ class Cases {
     shrink(inputs[static_cast<size_t>(between(0, static_cast<int64_t>(inputs.size()) - 1))]);
     try {
       runOperator(op, attributes, inputs);
-    } catch (const std::invalid_argument&) {
+    } catch (const std::invalid_argument&) {  // NOLINT(bugprone-empty-catch)
       // A refusal is the usual answer.
     }
     return outputs;
