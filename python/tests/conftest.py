@@ -9,7 +9,7 @@ import torch._dynamo  # Each forked trainer would otherwise import it for its op
 
 pytest.register_assert_rewrite("divided.harness")
 # The tests' scripts have no guard for `__main__`, which Python's default start method needs.
-multiprocessing.set_start_method("fork")
+multiprocessing.set_start_method("fork", force=True)
 # A forked process cannot use the threads of its parent.
 torch.set_num_threads(1)
 # Autograd counts the devices once. If fake tensors have added one by then, it starts a thread, and no fork can run a backward pass.

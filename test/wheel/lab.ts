@@ -28,14 +28,14 @@ export class Lab {
     this.laptop = this.network.addHost('laptop', LINK)
   }
 
-  start(line: string, host = this.node3): Command {
+  start(line: string, host = this.node3, cwd = host === this.node3 ? 'project' : ''): Command {
     this.history.push(line)
-    return host.start(line, { cwd: host === this.node3 ? 'project' : '' })
+    return host.start(line, { cwd })
   }
 
   /** Asserts that a command succeeds and prints what is expected, and returns its output. */
-  async run(line: string, expected: RegExp, host = this.node3): Promise<string> {
-    const command = this.start(line, host)
+  async run(line: string, expected: RegExp, host = this.node3, cwd?: string): Promise<string> {
+    const command = this.start(line, host, cwd)
     command.child.stdin.end()
     const timer = setTimeout(() => host.signal('SIGKILL'), COMMAND_TIMEOUT_MS).unref()
     const { code, text } = await command.ended

@@ -78,7 +78,7 @@ export async function useTools(lab: Lab): Promise<void> {
   const { laptop } = lab
   laptop.write({ 'port/train.py': lab.node3.read('project/train.py') })
   await lab.run('mesh doctor', /addon: kernels/, laptop)
-  await lab.run('mesh verify port/train.py', /the runs agree/, laptop)
+  await lab.run('mesh verify train.py', /the runs agree/, laptop, 'port')
   await lab.run('mesh model list', /lenet/, laptop)
   await lab.run('mesh model convert lenet lenet.onnx', /lenet\.onnx/, laptop)
   await lab.run('mesh model show lenet.onnx', /431,080/, laptop)

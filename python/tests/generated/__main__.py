@@ -47,7 +47,7 @@ def report_failure(key: int | str, case: Case, outcome: Outcome, arguments: argp
 
 def main() -> int:
     # The scripts have no guard for `__main__`, which Python's default start method needs.
-    multiprocessing.set_start_method("fork")
+    multiprocessing.set_start_method("fork", force=True)
     arguments = parse_arguments()
     keys = arguments.seeds or range(arguments.first, arguments.count)
     if arguments.traits is not None:
