@@ -189,6 +189,8 @@ t.test('wherever shared memory breaks, a transfer continues on the stream from t
         }
       })
       try {
+        // Otherwise the stream may carry so much that the link gets too few calls to break.
+        if (call !== 'complete') await boarded(pair, 'shm', fails)
         await exercise(t, pair, [400_000, 3_000_000, 17, 0, 2_000_000], 1)
         await until(() => fails.length === 2)
         t.match(fails[0], call === 'complete' ? /probe failed/ : /the link broke/)
@@ -231,6 +233,7 @@ t.test('if one transport fails, the next is used', { skip }, async t => {
     transports: [brittle(shm(), at => at === 'before publish' && calls-- === 0), { ...shm(), kind: 'rdma' }]
   })
   t.teardown(() => pair.stop())
+  await boarded(pair, 'shm', [])
   await exercise(t, pair, [2_000_000, 1_000_000], 1)
   await until(() => pair.left.kind === 'rdma' && pair.right.kind === 'rdma')
   await exercise(t, pair, [2_000_000], 2)
