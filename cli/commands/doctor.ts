@@ -92,7 +92,9 @@ async function checkGpusOfMesh(context: Context, machine: Machine, node: string 
 }
 
 async function checkGpus(context: Context, machine: Machine, show: Show): Promise<void> {
-  const { checkChoice, checkDividedCalls, checkGpusTogether, checkGpuTraining, describeMachine } = await import('../doctor/index.ts')
+  const { checkChoice, checkDividedCalls, checkGpusTogether, checkGpuTraining, checkSteps, describeMachine } = await import(
+    '../doctor/index.ts'
+  )
   const { python } = machine
   if (python !== undefined) await (await import('../../training/engines/pytorch/index.ts')).checkPython(python)
   show(await describeMachine(machine))
@@ -111,9 +113,10 @@ async function checkGpus(context: Context, machine: Machine, show: Show): Promis
       } finally {
         await node.close()
       }
-      if (python === undefined || trained < 2) return
+      if (python === undefined || trained === 0) return
       const launcher = context.commandLine!.slice(0, -context.args.length)
-      for (const check of [checkDividedCalls, checkChoice]) show(await check(launcher, python, trained, signal))
+      for (const check of trained > 1 ? [checkDividedCalls, checkChoice] : []) show(await check(launcher, python, trained, signal))
+      for await (const finding of checkSteps(launcher, python, trained, signal)) show(finding)
     })
   }
   if (python !== undefined || gpus === 0) return

@@ -1,8 +1,10 @@
 /** Runs the jobs of `mesh doctor --gpu`, and reads their measurements. */
+import { execFile } from 'node:child_process'
 import { copyFile, mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { createRequire } from 'node:module'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
+import { promisify } from 'node:util'
 import { GradmeshError } from '../../common/index.ts'
 import type { JobEvent, NodeService } from '../../node/service-types.ts'
 import { arenaBytes } from './arena-memory.ts'
@@ -13,7 +15,7 @@ export const BENCHMARK_FILE = 'benchmark.py'
 export const SCRIPT_FILE = 'benchmark_script.py'
 export const RECOVERY_FILE = 'recovery_script.py'
 /** A job that takes longer than this hangs. It includes the start of Python and of the GPUs' libraries. */
-export const JOB_TIMEOUT_MS = 600_000
+const JOB_TIMEOUT_MS = 600_000
 /** The trainers hold a state on the host for longer than this when their group changes. */
 const MEMORY_INTERVAL_MS = 100
 
@@ -138,6 +140,27 @@ export async function runJob(
   } finally {
     clearInterval(sampling)
   }
+}
+
+/**
+ * Runs a command to its end, and returns the lines that it has printed.
+ *
+ * @throws GradmeshError with its last line if it fails or hangs
+ */
+export async function linesOf([program, ...args]: string[], signal: AbortSignal): Promise<string[]> {
+  const { stdout, stderr } = await promisify(execFile)(program!, args, { signal, timeout: JOB_TIMEOUT_MS }).catch(error => {
+    signal.throwIfAborted()
+    const lastLine = `${error.stderr ?? ''}`.split('\n').findLast(line => line !== '' && !line.startsWith('mesh: '))
+    throw new GradmeshError(error.killed ? `it did not finish within ${JOB_TIMEOUT_MS / 1000} s` : (lastLine ?? error.message))
+  })
+  return `${stdout}${stderr}`.split('\n')
+}
+
+/** Reads the line with which BENCHMARK_FILE ends. `setting` names its PyTorch and its backend. */
+export function printedSpeed(lines: string[]): { samplesPerSecond: number; setting: string } {
+  const [, speed, setting] = /([\d.]+) samples\/s (with PyTorch .*)/.exec(lines.join('\n')) ?? []
+  if (setting === undefined) throw new GradmeshError('the script printed no speed')
+  return { samplesPerSecond: Number(speed), setting }
 }
 
 /** Returns the optimizer's state after a job's last step. @param folder - a folder for a copy of its checkpoint */

@@ -1,12 +1,10 @@
 /** The part of `mesh doctor --gpu` that runs scripts. A script compares its own result with a plain loop on the CPU. */
-import { execFile } from 'node:child_process'
 import { join } from 'node:path'
-import { promisify } from 'node:util'
 import { GradmeshError } from '../../common/index.ts'
 import { counted, percent } from '../../common/text/index.ts'
 import type { JobSpec } from '../../node/service-types.ts'
 import type { Finding } from './finding.ts'
-import { attempt, type Bench, JOB_TIMEOUT_MS, runJob, SCRIPT_FILE, toolPath } from './gpu-jobs.ts'
+import { attempt, type Bench, linesOf, runJob, SCRIPT_FILE, toolPath } from './gpu-jobs.ts'
 import { REPORT, TOLERANCES } from './gpu-training.ts'
 
 const SAMPLES_PER_GPU = 4
@@ -74,15 +72,8 @@ export function checkChoice(launcher: string[], python: string, gpus: number, si
   })
 }
 
-/** Returns the lines that the command has printed. */
-async function runDivided(launcher: string[], flags: string[], kind: string, gpus: number, signal: AbortSignal): Promise<string[]> {
-  const args = [...launcher.slice(1), 'python', '--embedded', ...flags, toolPath(SCRIPT_FILE), kind, String(SAMPLES_PER_GPU * gpus)]
-  const { stdout, stderr } = await promisify(execFile)(launcher[0]!, args, { signal, timeout: JOB_TIMEOUT_MS }).catch(error => {
-    signal.throwIfAborted()
-    const lastLine = `${error.stderr ?? ''}`.split('\n').findLast(line => line !== '' && !line.startsWith('mesh: '))
-    throw new GradmeshError(error.killed ? `it did not finish within ${JOB_TIMEOUT_MS / 1000} s` : (lastLine ?? error.message))
-  })
-  return `${stdout}${stderr}`.split('\n')
+function runDivided(launcher: string[], flags: string[], kind: string, gpus: number, signal: AbortSignal): Promise<string[]> {
+  return linesOf([...launcher, 'python', '--embedded', ...flags, toolPath(SCRIPT_FILE), kind, String(SAMPLES_PER_GPU * gpus)], signal)
 }
 
 function judge(subject: string, gpus: number, log: string[]): Omit<Finding, 'check'> {

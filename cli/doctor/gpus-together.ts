@@ -7,7 +7,6 @@
 // `updateError`. `mesh speed` has `nodes`, `samplesPerSecond`, `computeMs` and `exchangeMs`. `mesh recovery` has `updateError`,
 // `generations`, `exchange` and `channels`. `mesh memory` and `mesh host` have `peakBytes`, `ddpPeakBytes`, `hostBytes` and `stateBytes`.
 import { join } from 'node:path'
-import { GradmeshError } from '../../common/index.ts'
 import { bytes, counted, percent, perSecond } from '../../common/text/index.ts'
 import type { JobSpec, NodeService } from '../../node/service-types.ts'
 import { OWN_DATA, PYTORCH_ENGINE } from '../../training/names/pytorch.ts'
@@ -20,6 +19,7 @@ import {
   type FinishedJob,
   onBench,
   optimizerStateOf,
+  printedSpeed,
   runJob,
   type Speed,
   speedOf
@@ -208,9 +208,7 @@ async function compareWithDdp(
   const layout = { nprocPerNode: nodes === 1 ? gpus : 'auto', nnodes: { min: nodes, max: nodes }, where: { device: 'gpu' } }
   const spec = { kind: SCRIPT_KIND, project, script: BENCHMARK_FILE, args, ...layout }
   const { log } = await runJob(node, spec as never, signal)
-  const [, speed, setting] = /([\d.]+) samples\/s (with PyTorch .*)/.exec(log.join('\n')) ?? []
-  if (speed === undefined) throw new GradmeshError('the script printed no speed')
-  const samplesPerSecond = Number(speed)
+  const { samplesPerSecond, setting } = printedSpeed(log)
   const ratio = own.samplesPerSecond / samplesPerSecond
   return {
     standing: 'ok',

@@ -24,6 +24,7 @@ import { checkState } from './state.ts'
 
 export type { Finding, Machine } from './finding.ts'
 export { checkChoice, checkDividedCalls } from './gpu-scripts.ts'
+export { checkSteps } from './gpu-steps.ts'
 export { checkGpuTraining, describeMachine } from './gpu-training.ts'
 export { checkGpusTogether, checkMeshGpus } from './gpus-together.ts'
 export { stateFolderNamed } from './state.ts'

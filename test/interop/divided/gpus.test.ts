@@ -5,7 +5,7 @@ import { readdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import t, { type Test } from 'tap'
-import { checkChoice, checkDividedCalls } from '../../../cli/doctor/index.ts'
+import { checkChoice, checkDividedCalls, checkSteps } from '../../../cli/doctor/index.ts'
 import { root } from '../../../scripts/steps.ts'
 import { until } from '../../processes/cluster.ts'
 import { emulateGpus } from '../support/emulated-gpus.ts'
@@ -96,4 +96,18 @@ t.test('mesh doctor --gpu checks the command', { skip, timeout: 300_000 }, async
   const choice = await checkChoice([MESH], python, 2, new AbortController().signal)
   t.match(choice.message, /mesh python divided \d+ of|from one call to the next took .* divided, and .* alone/)
   t.ok(nccl() > before + 20)
+})
+
+t.test('mesh doctor --gpu times a step on one card, under the command and under DDP', { skip, timeout: 400_000 }, async t => {
+  const folder = t.testdir()
+  Object.assign(process.env, (await emulateGpus(python, join(folder, 'log'), 2)).env, { XDG_STATE_HOME: join(folder, 'state') })
+  const work = { models: [{ builder: 'resnet', name: 'ResNet-18', batch: 3 }], warmUp: 2, steps: 4 }
+  const [finding] = await Array.fromAsync(checkSteps([MESH], python, 2, new AbortController().signal, work))
+  t.match(finding, {
+    check: 'step resnet',
+    standing: 'ok',
+    message:
+      /^a step of ResNet-18 with 4 samples takes [\d.]+ ms on one GPU; on 2 GPUs, [\d.]+ ms under mesh python and [\d.]+ ms under DDP$/,
+    details: [/^divided 4 of 4 calls/, /through nccl$/]
+  })
 })
