@@ -2,7 +2,7 @@
 import { readFileSync, statSync } from 'node:fs'
 import { extname, join, matchesGlob, normalize } from 'node:path'
 import { stripVTControlCharacters } from 'node:util'
-import { parseJson } from '../../common/index.ts'
+import { decodeText, parseJson } from '../../common/index.ts'
 
 const NUMBER = String.raw`[-+]?(?:(?:\d{1,3}(?:,\d{3})+(?![\d])|\d+)(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?|[-+]?(?:nan|NaN|inf|Infinity)\b`
 /** What may stand between a name and its value, as in `loss 0.3`, `loss=tensor(0.3)` and `{'loss': '0.3'}`. */
@@ -44,9 +44,9 @@ export function fileValueOf({ file, key }: { file: string; key: string }, folder
     .filter(({ status }) => status?.isFile() && status.size <= MAX_FILE_BYTES)
     .sort((a, b) => b.status!.mtimeMs - a.status!.mtimeMs)
   if (newest === undefined) return undefined
-  const text = readFileSync(newest.path, 'utf8')
-  const rows = extname(file) === '.csv' ? rowsOfTable(text) : (extname(file) === '.json' ? [text] : text.split('\n')).map(jsonOf)
-  return valueAt(rows, key)
+  const text = decodeText(readFileSync(newest.path))
+  // Some programs write JSON lines to a file such as `metrics.json`.
+  return valueAt(extname(file) === '.csv' ? rowsOfTable(text) : (jsonOf(text) ?? text.split('\n').map(jsonOf)), key)
 }
 
 /** Follows a key such as `val.loss`, whose dots may also be part of a name. A list stands for its last item that has the key. */
@@ -75,8 +75,12 @@ function jsonOf(text: string): unknown {
 }
 
 function rowsOfTable(text: string): Record<string, string | undefined>[] {
-  const cellsOf = (line: string) =>
-    Array.from(`${line},`.matchAll(/"((?:[^"]|"")*)",|([^,]*),/g), ([, quoted, bare]) => quoted ?? bare!.trim())
-  const [head, ...rows] = text.split(/\r?\n/).map(cellsOf)
+  const lines: string[][] = [[]]
+  // A cell in quotes may have commas and line breaks.
+  for (const [, quoted, bare, end] of `${text}\n`.matchAll(/(?:"([^"]*(?:""[^"]*)*)"|([^,\r\n]*))(,|\r\n?|\n)/g)) {
+    lines.at(-1)!.push(quoted ?? bare!.trim())
+    if (end !== ',') lines.push([])
+  }
+  const [head, ...rows] = lines
   return rows.map(row => Object.fromEntries(head!.map((name, i) => [name, row[i]])))
 }

@@ -25,10 +25,12 @@ t.test("a file's key has its last value in the newest file that the script has w
     'a.json': '{"note": "NaN", "val": {"loss": [3, 2]}, "top.1": 7, "history": [{"fit": 1}, {"fit": 4}, {}], "bad": NaN}',
     'b.json': '{"val": {"loss": 5}}',
     'log.jsonl': '{"loss": 2}\n{"loss": 1}\n{"other": 0}\n{"loss"',
-    'log.csv': 'name,loss\r\n"a,b",2\r\n"c,d",1.5\r\ne,\r\n'
+    'log.csv': 'name,loss\r\n"a,b",2\r\n"c,d",1.5\r\ne,\r\n',
+    'samples.csv': '\ufeff"step",text,loss,accuracy\n1,one,2,0.25\n2,"two ""long""\nlines",1,0.5',
+    'lines.json': '{"loss": 2}\n{"loss": 1}\n'
   }
   const folder = t.testdir(files)
-  utimesSync(join(folder, 'a.json'), 1, 1)
+  for (const name of ['a.json', 'lines.json']) utimesSync(join(folder, name), 1, 1)
   const read = (metric: string, written = Object.keys(files)) => fileValueOf(parseFileMetric(metric)!, folder, written)
   const wanted = {
     './a.json:val.loss': 2,
@@ -36,7 +38,10 @@ t.test("a file's key has its last value in the newest file that the script has w
     'a.json:history.fit': 4,
     '*.json:val.loss': 5,
     'log.jsonl:loss': 1,
-    'log.csv:loss': 1.5
+    'log.csv:loss': 1.5,
+    'samples.csv:loss': 1,
+    'samples.csv:step': 2,
+    'lines.json:loss': 1
   }
   for (const [metric, value] of Object.entries(wanted)) t.equal(read(metric), value, metric)
   t.ok(Number.isNaN(read('a.json:bad')))
