@@ -447,7 +447,7 @@ export function parseGenerationKey(key: string): { job: string; generation: numb
 }
 
 /** The finding that a job's script writes to a disk that several of its machines share. */
-export const SHARED_DISK_FINDING = 'shared-disk'
+export const SHARED_DISK_FINDING = 'sharedDisk'
 
 /**
  * Every new job needs this feature, so nodes of the previous release take no part in it, and a new field, default or message needs no
