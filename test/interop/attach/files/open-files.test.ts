@@ -45,3 +45,11 @@ t.test("a stop runs the script's cleanup and saves its open files, which a resum
   t.equal(second.child.exitCode, 0, second.output())
   t.same(differing('labels.bin', 'scores.bin', 'rows.bin'), [])
 })
+
+t.test('a job waits for a program that the script has left writing', { ...options }, async t => {
+  const { project, train } = await setUp(t, 'leaves_a_program.py')
+  const { child, output } = train('--trainers', '1')
+  await ended(child)
+  t.equal(child.exitCode, 0, output())
+  t.equal(readFileSync(join(project, 'late.txt'), 'utf8'), 'written after the end\n')
+})
