@@ -6,7 +6,6 @@ const portTest = z.object({ port: z.int().min(0).max(65_535), state: portState }
 const size = z.int().positive()
 
 export type PortState = z.infer<typeof portState>
-export type PortTest = z.infer<typeof portTest>
 
 /** What a node finds out about its link to a peer. A value that it could not measure is absent. */
 export const measurementSchema = z.object({

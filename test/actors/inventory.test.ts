@@ -171,7 +171,7 @@ await t.test('soft actors and run loops are exported, and the actors of the node
   await t.rejects(runtime.inventory.import([counter('own', 9)]), AdmissionError)
 })
 
-await t.test('invalid input, an abort and a node of an earlier release are reported', async t => {
+await t.test('invalid input, an abort and a node that is stopping are reported', async t => {
   const { meshes, runtime } = await start(t, DESIGNS.record)
   await t.rejects(runtime.inventory.list({ limit: 0 }), InvalidParametersError)
   await t.rejects(runtime.inventory.list({ prefix: '\ud800' }), InvalidParametersError)

@@ -31,9 +31,7 @@ export interface FastTransport {
 export type TransportListener = (kind: 'rdma' | 'shm' | 'stream', reason?: Error) => void
 
 const proposals = z.record(z.string().max(16), z.string().max(256))
-/** Beside the transports, a proposal has this key if its side tries failed transports again. */
-const RETRIES = 'retries'
-/** The value of this key is `DORMANT` if its side wants a dormant channel. */
+/** Beside the transports, a proposal has this key. Its value is `DORMANT` if its side wants a dormant channel. */
 const LARGE_GROUPS = 'large-groups'
 const DORMANT = 'dormant'
 
@@ -116,8 +114,9 @@ export class TransportUpgrade {
     this.extraLinks = new ExtraLinks(init.peer, (id, details) => this.#wire.sendNow(encodeFrame(FrameType.extraLink, 0, id, details)))
     const own = Object.fromEntries(this.#transports.map(({ kind, proposal }) => [kind, proposal]))
     own[LARGE_GROUPS] = init.dormant ? DORMANT : ''
+    // A trainer of release 0.9.0 takes part in retries only if it finds this key.
+    own['retries'] = ''
     this.#noteDemand()
-    if (this.#transports.some(isRetryable)) own[RETRIES] = ''
     // The proposal is queued, because the acceptance may still be waiting in the queue and must go first.
     this.#wire.control(encodeFrame(FrameType.proposal, 0, 0, encode(own)))
   }
@@ -159,7 +158,7 @@ export class TransportUpgrade {
         const proposal = theirs[transport.kind]
         return proposal !== undefined && transport.suits(proposal) ? [transport, ...(transport.fallbacks?.(proposal) ?? [])] : []
       })
-      if (RETRIES in theirs) this.#retryable = this.#candidates.filter(isRetryable)
+      this.#retryable = this.#candidates.filter(({ retryAfterMs }) => retryAfterMs !== undefined)
       // A host has few trainers, and their votes should not take the network.
       this.#waitsForUse &&= theirs[LARGE_GROUPS] === DORMANT && !this.#candidates.some(({ kind }) => kind === 'shm')
       this.#nextWhenNeeded(1, false)
@@ -399,8 +398,4 @@ export class TransportUpgrade {
     if (renewed && !attempt.precedesRetry) this.#nextWhenNeeded(attempt.number + 1, attempt.switched)
     else this.#next(attempt.number + 1)
   }
-}
-
-function isRetryable({ retryAfterMs }: FastTransport): boolean {
-  return retryAfterMs !== undefined
 }

@@ -2,7 +2,6 @@
 
 import copy
 import json
-import logging
 import os
 import re
 import shutil
@@ -27,8 +26,6 @@ _MAX_FILES = 96
 # The names under which a model's file, or the trained module, can hold what prepares the model's inputs.
 PROCESSOR_NAMES = ("tokenizer", "processor")
 _DESCRIPTION_KEY = "gradmesh.description"
-
-_logger = logging.getLogger(__name__)
 
 
 def is_processor(value: Any) -> bool:

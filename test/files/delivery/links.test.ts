@@ -27,7 +27,7 @@ t.test("a run folder shares a large file with the node, and the project's is a f
   await a.working.save()
   const object = chain().find(isObject)!
   await fetch({ local: { mayLink: false } })
-  t.equal(statSync(object).nlink, 1, 'a node of release 0.8.0 would not notice an edit')
+  t.equal(statSync(object).nlink, 1, 'the node would not notice an edit')
   await fetch({ local: { mayLink: true } })
   await fetch({ local: { mayLink: true } })
   t.has(statSync(join(out, 'project-files/last.pt')), { ino: inodeOf(object), nlink: 2 })

@@ -1,4 +1,3 @@
-import { setTimeout } from 'node:timers/promises'
 import t from 'tap'
 import { createRng } from '../../../common/index.ts'
 import { RetrySchedule } from '../../../mesh/bulk/channel/retry-core.ts'
@@ -293,7 +292,7 @@ t.test('a link that cannot be recreated is tried once more', { skip }, async t =
 })
 
 /** A pair whose stand-in for RDMA has worked, and then fails until `fabric.isDown` is cleared. */
-async function interrupted(peerRetries = true) {
+async function interrupted() {
   const fabric = { isDown: false, links: 0 }
   const fails: string[] = []
   const way = brittle(shm(), call => {
@@ -305,7 +304,7 @@ async function interrupted(peerRetries = true) {
       transports: [{ ...way, kind: 'rdma', retryAfterMs: 5 }],
       onTransportChange: (_peer, _kind, reason) => reason && fails.push(reason.message)
     },
-    { transports: [{ ...way, kind: 'rdma', retryAfterMs: peerRetries ? 5 : undefined }] }
+    { transports: [{ ...way, kind: 'rdma', retryAfterMs: 5 }] }
   )
   await boarded(pair, 'rdma', fails)
   fabric.isDown = true
@@ -336,15 +335,6 @@ t.test('a channel stays on its stream while either side negotiates data connecti
   t.same([pair.left.kind, pair.right.kind], ['stream', 'stream'])
   negotiated.abort()
   await boarded(pair, 'rdma', [])
-})
-
-t.test('a peer that proposes no retries gets none', { skip }, async t => {
-  const { pair, fabric } = await interrupted(false)
-  t.teardown(() => pair.stop())
-  fabric.isDown = false
-  await setTimeout(100)
-  await exercise(t, pair, [1000], 1)
-  t.same([pair.left.kind, fabric.links], ['stream', 2])
 })
 
 t.test('a channel on half of its rails returns to all, during transfers, and its extra link says so', { skip }, async t => {

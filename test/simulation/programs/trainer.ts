@@ -11,7 +11,7 @@ export interface TrainerOptions {
   reportsLatest?: boolean
   /** A broken variant, which applies a step of a split model as soon as its own part has the gradients. */
   appliesAlone?: boolean
-  /** A trainer of release 0.4.0, whose step a join interrupts. */
+  /** A broken variant, whose step a join interrupts. */
   cannotPause?: boolean
   /** The most steps that it takes in one generation. */
   maxSteps?: number
