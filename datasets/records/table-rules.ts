@@ -1,6 +1,6 @@
-// New data is always read with the current rules. A checkpoint has only digests of its preprocessing, so what the weights of an unfinished
-// run mean follows only from reading its data as its release did. The option `table-rules` in a stored URI says how: 1, or none, stands
-// for 0.2.0, 2 for 0.3.0, and 3 for the current rules. A trained model has its preprocessing in its description.
+// New runs read data with the current rules. A checkpoint has only digests of its preprocessing, so what an unfinished run's
+// weights mean follows only from reading its data as its release did. The option `table-rules` in a stored URI says how: 1, or none,
+// stands for 0.2.0, 2 for 0.3.0, and 3 for the current rules. A model has its preprocessing in its description.
 //
 // Version 2 merges the spellings of a category, follows pandas' metadata, and keeps JSON strings of digits as text if one has a leading
 // zero.
