@@ -1,6 +1,6 @@
-// New runs read data with the current rules. A checkpoint has only digests of its preprocessing, so what an unfinished run's
-// weights mean follows only from reading its data as its release did. The option `table-rules` in a stored URI says how: 1, or none,
-// stands for 0.2.0, 2 for 0.3.0, and 3 for the current rules. A model has its preprocessing in its description.
+// New data is always read with the current rules. A checkpoint has only digests of its preprocessing, so what the weights of an unfinished
+// run mean follows only from reading its data as its release did. The option `table-rules` in a stored URI says how: 1, or none, stands
+// for 0.2.0, 2 for 0.3.0, and 3 for the current rules. A trained model needs none of this, because its description has the preprocessing.
 //
 // Version 2 merges the spellings of a category, follows pandas' metadata, and keeps JSON strings of digits as text if one has a leading
 // zero.
@@ -35,11 +35,6 @@ export function ruleChooser(options: UriOptions, implied: UriParts['options'], a
 export function tableRulesOf(uri: string): number | undefined {
   const value = new Map(parseUri(uri).options).get(OPTION)
   return value === undefined ? undefined : Number(value)
-}
-
-/** Whether a forecast's training data names earlier rules. The options of the data that the model is used on may name others. */
-export function trainedWithEarlierRules(trainingUri: string, options: UriOptions): boolean {
-  return Number(options.peek(OPTION).at(-1) ?? tableRulesOf(trainingUri) ?? 1) < 3
 }
 
 /** Gives the data of a resumed run the rules that its checkpoint names, because they decide what the model's inputs and targets mean. */

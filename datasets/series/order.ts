@@ -33,8 +33,6 @@ export interface RowOrder {
 export interface Targets {
   names: string[]
   rules: CellRules
-  /** Whether their empty cells at the end of a series mark the rows to forecast. */
-  marksFuture: boolean
 }
 
 /** Opens some columns of all rows of a split for the duration of `use`. */
@@ -87,7 +85,7 @@ export function orderRows(windows: Windows, targets: Targets, split: IndexedSpli
       rows = sortRows(series, times)
     }
     const { values, isMissing } = await readTargets(targets, records)
-    const isFuture = targets.marksFuture ? findFutureRows(rows, series, isMissing) : new Uint8Array(series.length)
+    const isFuture = findFutureRows(rows, series, isMissing)
     const past = rows.filter(id => !isFuture[id])
     const order: RowOrder = {
       ...linkRows(past, series),

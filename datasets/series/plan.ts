@@ -11,7 +11,6 @@ import { planCleaning, tableColumns } from '../records/plan-cleaning.ts'
 import { blocksPerWindow } from '../records/record-source.ts'
 import type { SelectedRecords } from '../records/selected-records.ts'
 import { splitByKeys } from '../records/split-by-column.ts'
-import { trainedWithEarlierRules } from '../records/table-rules.ts'
 import { type HoldOut, type Selection, without } from '../selection.ts'
 import type { ModelDescription, Preprocessing, Windows } from '../types.ts'
 import type { RowLinks } from './axis.ts'
@@ -33,8 +32,6 @@ export class SeriesPlanner {
   readonly #orders = new Map<IndexedSplit['index'], Promise<RowOrder>>()
   /** The columns whose empty cells at the end of a series mark the rows to forecast. */
   #targets: string[] = []
-  /** A model with table rules 2 forecasts what follows the last row, and takes an empty target for any other missing input. */
-  #acceptsEmptyTargets = false
 
   /**
    * @param source - names the data in messages
@@ -85,8 +82,7 @@ export class SeriesPlanner {
   #targetsAmong({ inputs, labels }: ChosenFields): Field[] {
     // Table rules 2 skip the rows without a target as bad ones, and divide the data with them.
     if (labels.length > 0 || this.#model === undefined) return this.#context.useNewTableRule?.(3) === false ? [] : labels
-    const { preprocessing, data } = this.#model
-    this.#acceptsEmptyTargets = trainedWithEarlierRules(data, this.#context.options)
+    const { preprocessing } = this.#model
     const fields = inputs.flatMap(input => input.fields)
     return tableColumns(preprocessing.inputs).flatMap(({ name }, i) => (preprocessing.label.fields.includes(name) ? [fields[i]] : []))
   }
@@ -207,13 +203,7 @@ export class SeriesPlanner {
       return []
     })
     if (found.length === 0) return selection
-    const empty = `${describe(found[0])}: ${this.#targetNames()} is empty`
-    if (this.#acceptsEmptyTargets) {
-      const remedy = '--data-option table-rules=3 starts it after the last known value'
-      this.#context.note(`${empty}, so the forecast of a model with earlier table rules may be far off; ${remedy}`)
-      return selection
-    }
-    const problem = `${empty}, but a forecast needs it in the last ${counted(this.windows.length, 'row')}`
+    const problem = `${describe(found[0])}: ${this.#targetNames()} is empty, but a forecast needs it in the last ${counted(this.windows.length, 'row')}`
     if (found.length === ends.length) throw new InvalidParametersError(`${problem}; fill it in, or remove the row`)
     this.#context.note(problem)
     return without(selection, found)
@@ -227,7 +217,7 @@ export class SeriesPlanner {
     if (!this.#orders.has(split.index)) {
       const { options } = this.#context
       const cleaning = this.#model?.preprocessing.cleaning ?? planCleaning([], options)
-      const targets = { names: this.#targets, rules: cellRules(cleaning)(''), marksFuture: !this.#acceptsEmptyTargets }
+      const targets = { names: this.#targets, rules: cellRules(cleaning)('') }
       this.#orders.set(split.index, orderRows(this.windows, targets, split, this.#context))
     }
     return this.#orders.get(split.index)!

@@ -227,16 +227,6 @@ t.test('a run of release 0.3.0 keeps its order, its samples and its scaling', as
   )
 })
 
-t.test('a model of release 0.3.0 forecasts what follows the last row, even if its target is empty', async t => {
-  const open = opener(t)
-  const rows = range(20).map(i => `${i < 18 ? i : ''},${i % 3}`)
-  const stored = await open('y,x', rows, 'label=y&window=3&horizon=1&test-fraction=0&skip-bad', { isStoredUri: true })
-  const forModel = { describedBy: modelOf(stored), labels: 'none' } as const
-  const [earlier, current] = [await open('y,x', rows, '', forModel), await open('y,x', rows, 'table-rules=3', forModel)]
-  t.same([await earlier.train.ids([0]), await current.train.ids([0])], [[19], [17]])
-  t.match(notesOf(earlier), /'y' is empty, so the forecast .* may be far off; --data-option table-rules=3 starts/)
-})
-
 /** Trains a linear model by SGD, whose result depends on every value and on the order of the samples, and returns its outputs for a window. */
 async function trainAndForecast(dataset: Dataset, latest: Dataset): Promise<number[]> {
   const [size, outputs] = [dataset.shape[0] * dataset.shape[1], dataset.classes]
