@@ -138,6 +138,12 @@ DRAWS = {
     },
     "augmentation": {DATASET: "Augmented()"},
     "augmentation in workers": {DATASET: "Augmented()", "shuffle=True": "shuffle=True, num_workers=2"},
+    "augmentation in workers of Python's default start method": {
+        DATASET: "Augmented()",
+        "shuffle=True": "shuffle=True, num_workers=2",
+        "import logging,": "import multiprocessing; multiprocessing.set_start_method(None, force=True)\nimport logging,",
+        VALIDATION: VALIDATION + "    print('score', next(iter(torch.utils.data.DataLoader(Augmented(), num_workers=1)))[0].sum())\n",
+    },
     "dropout before a shuffle": {
         UNSEEDED_ORDER: "",
         "torch.nn.Linear(4, 4)": "torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout())",

@@ -280,12 +280,16 @@ def _start_worker(own_init: Callable[[int], None] | None, index: int) -> None:
         own_init(index)
 
 
-def script_workers(loader: DataLoader[Any]) -> dict[str, Any]:
-    """Like `trainer_workers`, unless the script has chosen another start method than forking."""
+def may_fork_workers(loader: DataLoader[Any]) -> bool:
+    """Returns false if the script has chosen another start method than forking, and than Python's default."""
     context = loader.multiprocessing_context
     method = multiprocessing.get_start_method(allow_none=True) if context is None else context.get_start_method()
-    is_default = context is None and method in (None, multiprocessing.get_all_start_methods()[0])
-    if is_default or method == "fork" or loader.num_workers == 0:
+    return method == "fork" or (context is None and method in (None, multiprocessing.get_all_start_methods()[0]))
+
+
+def script_workers(loader: DataLoader[Any]) -> dict[str, Any]:
+    """Like `trainer_workers`, unless the script has chosen another start method than forking."""
+    if loader.num_workers == 0 or may_fork_workers(loader):
         return trainer_workers(loader, loader.pin_memory)
     ignore_worker_signals()
     return {}

@@ -20,9 +20,9 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, get_worker_info
 
 from ..compat.patching import replaced
-from ..compat.torch import intercepting_batches, intercepting_reads
+from ..compat.torch import forked_workers, intercepting_batches, intercepting_reads
 from ..data.generators import States, generators_in, preserving, seeded, set_states, states_of
-from ..data.reader import SeededIndices
+from ..data.reader import SeededIndices, may_fork_workers
 from ..node.program import seed_generators
 
 _JOB_READERS = ("gradmesh_engine.data.", "gradmesh_engine.script.loaders.")
@@ -85,7 +85,15 @@ class Draws:
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        with intercepting_reads(self._read), intercepting_batches(self._next_batch):
+        begin_pass = DataLoader.__iter__
+
+        def iterate(loader: DataLoader[Any]) -> Any:
+            # Only a forked worker has this process's patches.
+            if loader.num_workers > 0 and may_fork_workers(loader):
+                vars(loader).update(forked_workers())
+            return self._begin_pass(loader, begin_pass)
+
+        with intercepting_reads(self._read), intercepting_batches(self._next_batch), replaced(DataLoader, __iter__=iterate):
             yield
 
     def seed(self) -> None:
@@ -114,6 +122,9 @@ class Draws:
         if has_drawn and self.has_updated:
             self.between[state] = None
         return has_drawn
+
+    def _begin_pass(self, loader: DataLoader[Any], begin: Callable[[DataLoader[Any]], Any]) -> Any:
+        return begin(loader)
 
     def _read(self, owner: object, dataset: object, collate: object, indices: Any, read: Callable[[Any], Any]) -> Any:
         if not self.is_active:
@@ -165,17 +176,14 @@ class OriginalDraws(Draws):
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        construct, begin_pass = Optimizer.__init__, DataLoader.__iter__
+        construct = Optimizer.__init__
 
         @functools.wraps(construct)
         def constructed(*args: Any, **kwargs: Any) -> None:
             construct(*args, **kwargs)
             self._has_optimizer = True
 
-        def iterate(loader: DataLoader[Any]) -> Any:
-            return self._begin_pass(loader, begin_pass)
-
-        with super().installed(), replaced(Optimizer, __init__=constructed), replaced(DataLoader, __iter__=iterate):
+        with super().installed(), replaced(Optimizer, __init__=constructed):
             yield
 
     def _begin_pass(self, loader: DataLoader[Any], begin: Callable[[DataLoader[Any]], Any]) -> Any:
