@@ -42,6 +42,10 @@ t.test('without a node, a script that is resumed and then fails leaves its model
   }
   const first = await train('train.py', '--trainers', '1', '--out', 'runs/a', '--', '--epochs', '2')
   t.match(first, { code: 0, output: /the script wrote best model \(é\).pt, history.txt, .* in the project/ })
+  const finished = contentOf(project)
+  // The script clears its folder at the top, and no epoch is left to fill it.
+  t.match(await train('train.py', '--resume', 'runs/a', '--trainers', '1', '--', '--epochs', '2'), { code: 0 })
+  t.same(contentOf(project), finished)
   for (const name of ['out', 'best model (é).pt', 'runs/a/model.safetensors']) rmSync(join(project, name), { recursive: true })
 
   const second = await train('train.py', '--resume', 'runs/a', '--trainers', '1', '--', '--epochs', '4', '--fail')

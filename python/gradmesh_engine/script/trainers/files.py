@@ -118,6 +118,9 @@ class WatchedFiles(ScriptFiles):
             self._own_outside(is_first=self._stage == 1)
 
     def before_code(self, step: int, is_main: bool, ends_stage: bool) -> None:
+        if self._is_replaying and ends_stage and not self._has_reached_steps:
+            # A run that is resumed after its last step has no loop over steps, so its start-up ends here.
+            self.reach_steps(step, is_first=is_main)
         if self._is_replaying:
             self._call("follow", step)
             if not (self._has_reached_steps or ends_stage):
