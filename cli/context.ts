@@ -1,6 +1,7 @@
 import type { EmbeddedNode, NodeService, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../node/service-types.ts'
 import { CLIENT_VARIABLES } from '../web/client/index.ts'
 import type { FoundNode } from './control/discover.ts'
+import { usersPython } from './python.ts'
 import type { Output, Sink } from './terminal/output.ts'
 
 /** The part of an in-process node that the commands use. */
@@ -53,7 +54,10 @@ export interface Context extends World {
 
 /** Returns what `prepareRun` needs for a new run. */
 export function runContext(context: Context) {
-  return { cwd: context.cwd, ...variablesOf(context), date: () => context.date(), warn: context.output.warn, async readyToResume() {} }
+  const { cwd, output } = context
+  const { env, shell } = variablesOf(context)
+  const pythonOf = (given?: string) => (shell === null ? undefined : usersPython({ cwd, env: shell }, given))
+  return { cwd, env, shell, pythonOf, date: () => context.date(), warn: output.warn, async readyToResume() {} }
 }
 
 /** If the command runs for the Python client, that client's process takes the place of the shell. Only a local client sends its variables. */

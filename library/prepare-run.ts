@@ -27,6 +27,8 @@ export interface RunContext {
   env?: NodeJS.ProcessEnv
   /** The variables of the user's shell, or null if they are unknown. @default `env` */
   shell?: NodeJS.ProcessEnv | null
+  /** Returns the interpreter whose packages the user expects the job to have. @param given - the value of `--python` */
+  pythonOf?(given?: string): string | undefined
   date(): Date
   warn(message: string): void
   /** Brings the folder of a run up to date before it is resumed. @throws InvalidParametersError if its job is still running */
@@ -70,7 +72,7 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
   if (spec.engine === undefined) await locateAndCheckGraph(spec, modelPath)
   else if (existsSync(modelPath)) spec.model = modelPath
   delete spec.shell
-  if (spec.engine === PYTORCH_ENGINE) Object.assign(spec, await shellSpec(context, spec, settings))
+  if (spec.engine === PYTORCH_ENGINE) Object.assign(spec, await shellSpec(context, spec, settings, flags.python))
 
   return { spec, folder: path === undefined ? newFolder(context, flags, spec) : RunFolder.resume(path), resumed: checkpoint }
 }
@@ -205,7 +207,7 @@ function projectSpec({ cwd, env = process.env }: RunContext, flags: RunFlags, ea
  *
  * @throws InvalidParametersError if its value was not stored
  */
-async function shellSpec(context: RunContext, spec: JobSpec, earlier: Partial<JobSpec>): Promise<Partial<JobSpec>> {
+async function shellSpec(context: RunContext, spec: JobSpec, earlier: Partial<JobSpec>, givenPython?: string): Promise<Partial<JobSpec>> {
   const { cwd, shell = context.env ?? process.env } = context
   const before = Object.entries(earlier.shell?.values ?? {}).filter(([name]) => spec.env?.[name] === undefined)
   if (shell === null && before.length === 0) return {}
@@ -222,7 +224,8 @@ async function shellSpec(context: RunContext, spec: JobSpec, earlier: Partial<Jo
     captureShell(code, { cwd, env: { ...stored, ...shell } }, Object.keys(stored)),
     isNewScript && shell !== null ? countLocalGpus(shell) : undefined
   ])
-  return { shell: variables, ...(localGpus !== undefined && { localGpus }) }
+  const python = spec.acceptDifferences ? undefined : context.pythonOf?.(givenPython)
+  return { shell: { ...variables, ...(python !== undefined && { python }) }, ...(localGpus !== undefined && { localGpus }) }
 }
 
 /** @throws GradmeshError if a finished run has less accuracy than `--min-accuracy` asks for, or has none */

@@ -19,7 +19,7 @@ import {
   type ScriptSpec,
   scriptOptions
 } from '../../training/torchrun/types.ts'
-import type { Context, LocalMesh } from '../context.ts'
+import { type Context, type LocalMesh, runContext } from '../context.ts'
 import { replaceNode, showJob } from '../follow.ts'
 import { withNode } from '../inference-run.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
@@ -96,7 +96,8 @@ export async function runScript(
   flags: Pick<Flags, 'out' | 'detach' | 'embedded' | 'node' | 'python' | 'requirements' | 'allTrainers'>
 ): Promise<void> {
   const { output, mesh, cwd } = context
-  const spec = { ...given, shell: given.shell ?? (await captureShell(given, context)) }
+  const python = runContext(context).pythonOf(flags.python)
+  const spec = { ...given, shell: given.shell ?? { ...(await captureShell(given, context)), ...(python !== undefined && { python }) } }
   if (flags.detach && flags.out !== undefined) {
     throw new InvalidParametersError('--out cannot be combined with --detach; download the results later with mesh fetch JOB --out DIR')
   }

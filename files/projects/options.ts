@@ -68,6 +68,8 @@ export interface ShellVariables {
   /** The folders of `PYTHONPATH`, and for each module outside the project the folder that has it. */
   path?: string[] | undefined
   modules?: Record<string, string> | undefined
+  /** The interpreter of its virtual environment, with whose packages the submitting node compares its own. */
+  python?: string | undefined
 }
 
 /** Whether a value is a number or a short word, as settings are. */
@@ -99,7 +101,8 @@ export function environmentShape(z: Zod) {
     named: z.array(name).max(MAX_SHELL_NAMES).optional(),
     others: z.record(z.string().max(16), z.int()).optional(),
     path: z.array(value).optional(),
-    modules: z.record(z.string(), value).optional()
+    modules: z.record(z.string(), value).optional(),
+    python: value.optional()
   })
   return {
     env: z.record(name, value).optional(),

@@ -2,7 +2,7 @@
 import { createHash, randomUUID } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
-import { basename, join } from 'node:path'
+import { basename, dirname, join, resolve } from 'node:path'
 import { checkFormatVersion, InvalidParametersError } from '../../common/index.ts'
 import {
   AUTO_REQUIREMENTS,
@@ -17,9 +17,9 @@ import { hubVariables } from '../../files/sharing/index.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
 import type { FetchWheels } from './deferred.ts'
 import { Installation, type Submitted } from './installation.ts'
-import { describePackages, type JobPython, listPackages, type PackageList } from './interpreter.ts'
+import { describeInterpreter, describePackages, type JobPython, listPackages, type PackageList } from './interpreter.ts'
 import { shellEnvironment } from './node-variables.ts'
-import { describeDifferences, isMendable, type Packages } from './packages-core.ts'
+import { describeDifferences, describeOtherImports, isMendable, type Packages } from './packages-core.ts'
 import { alignWithProject, packRequirements } from './requirements.ts'
 import { importsOf, type Program } from './script-imports.ts'
 
@@ -89,6 +89,10 @@ export interface PackOptions extends EnvironmentFolder {
   program?: Program | undefined
   /** The devices that could run the job. */
   devices?: readonly { node: string }[] | undefined
+  /** With either, the paths of the job's shell are not this machine's, or not the node's to use. */
+  hasUpload?: boolean | undefined
+  confined?: boolean | undefined
+  isEmbedded?: boolean | undefined
 }
 
 /**
@@ -112,11 +116,13 @@ export async function packEnvironment(
   // The record has the hash of this file. The salt keeps anyone from testing guesses against it.
   const variables = { version: FORMAT_VERSION, salt: randomUUID(), values: spec.env ?? {}, shell: spec.shell }
   if (hasVariables(spec)) await add(VARIABLES_FILE, JSON.stringify(variables))
+  const ofUser = await otherPythonOfUser(spec, node, options)
   if (spec.requirements !== undefined) {
     const { project, archive } = program ?? {}
     const path = join(subfolder, REQUIREMENTS_FILE)
-    const python = { python: node.python, env: spec.env ?? {} }
-    await add(path, await packRequirements(spec.requirements, python, { signal, warnings, project }).catch(unreadable)).catch(unreadable)
+    const python = { python: ofUser ?? node.python, env: spec.env ?? {} }
+    const packing = { signal, warnings, project, enclosesWheels: ofUser !== undefined }
+    await add(path, await packRequirements(spec.requirements, python, packing).catch(unreadable)).catch(unreadable)
     if (archive !== undefined) await alignWithProject(join(folder, path), { archive })
     else if (project !== undefined && basename(spec.requirements) === REQUIREMENTS_FILE)
       await alignWithProject(join(folder, path), { project, shared: spec.share })
@@ -125,7 +131,7 @@ export async function packEnvironment(
   const { base, installation } = await prepare(spec, node, { folder, subfolder, signal, warn })
   const submitted: Submitted = {}
   if (installation !== undefined) {
-    const isOwn = spec.requirements === AUTO_REQUIREMENTS
+    const isOwn = spec.requirements === AUTO_REQUIREMENTS && ofUser === undefined
     submitted.isHeld = isOwn || (await installation.isHeld())
     // Trying the imports pays only if another node is waiting for the packages.
     const tries = submitted.isHeld && new Set(devices.map(device => device.node)).size > 1
@@ -140,6 +146,42 @@ export async function packEnvironment(
   const manifest = installation?.isMatched === false ? await installation.review(list.values) : undefined
   await add(join(subfolder, PACKAGES_FILE), JSON.stringify({ version: FORMAT_VERSION, ...list, ...submitted, manifest }))
   return { names, python: withImportFolders(python, list) }
+}
+
+/**
+ * Returns the Python of the user's shell if the job's program would import other packages there than on this node.
+ *
+ * @throws InvalidParametersError in that case, unless the job has asked for the user's packages
+ */
+async function otherPythonOfUser(
+  { shell, requirements, env = {} }: EnvironmentSpec,
+  node: NodePython,
+  { program, hasUpload, confined, isEmbedded, warnings, signal }: PackOptions
+): Promise<string | undefined> {
+  const python = shell?.python
+  if (python === undefined || program === undefined || hasUpload || confined) return undefined
+  const hasChosenPackages = requirements !== undefined && requirements !== AUTO_REQUIREMENTS
+  if (hasChosenPackages || dirname(resolve(python)) === dirname(resolve(node.python))) return undefined
+  const [wanted, found, named] = await Promise.allSettled([
+    describeInterpreter({ python, env }, signal),
+    describeInterpreter({ python: node.python, env }, signal),
+    importsOf(program, { python, env }, { signal })
+  ])
+  if (wanted.status === 'rejected' || found.status === 'rejected' || named.status === 'rejected') {
+    signal?.throwIfAborted()
+    warnings?.push(`the job has the packages of ${node.python}, which the node cannot compare with those of your ${python}`)
+    return undefined
+  }
+  const differences = describeOtherImports(wanted.value, found.value, named.value.imports)
+  if (differences === undefined) return undefined
+  if (requirements === AUTO_REQUIREMENTS) return python
+  const remedy = isEmbedded
+    ? `pass --python ${python}`
+    : `start the node with mesh join --python ${python}, or run mesh allow requirements and pass --requirements auto`
+  throw new InvalidParametersError(
+    `the job would import other packages from ${node.python} than you have in ${python}: ${differences}; ` +
+      `for yours, ${remedy}; for the others, pass --python ${node.python}`
+  )
 }
 
 /** Lets a node import from the project's copy what the submitting node imports through an installation that only it has. */

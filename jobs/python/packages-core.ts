@@ -180,6 +180,46 @@ function isSame(wanted: Distribution, found: Distribution): boolean {
   return wanted.origin !== 'direct' && found.source === undefined && !isOtherBuild
 }
 
+/** An interpreter's distributions, and the files of the modules that it imports from editable packages. */
+interface Described {
+  installed: readonly Listed[]
+  sources: readonly Pick<Source, 'modules'>[]
+}
+
+/**
+ * Lists what some imports would get otherwise from the interpreter that was found than from the wanted one. PyTorch and its needs do not
+ * count, because each node keeps its own.
+ *
+ * @param imports - top-level modules, or a command
+ */
+export function describeOtherImports(wanted: Described, found: Described, imports: readonly string[]): string | undefined {
+  const fileOf = ({ sources }: Described, module: string) => sources.find(({ modules }) => Object.hasOwn(modules, module))?.modules[module]
+  const differences = imports.flatMap(module => {
+    const file = fileOf(wanted, module)
+    return file === undefined || file === fileOf(found, module) ? [] : `${module} is not ${file}`
+  })
+  const isImported = ({ modules = [], commands = [] }: Listed) => [...modules, ...commands].some(own => imports.includes(own))
+  const used = new Set(wanted.installed.filter(isImported))
+  for (const theirs of used) {
+    const { name, version, requires = [] } = theirs
+    if (isOfTorchBuild(name) || ['gradmesh', ...INSTALLERS].includes(name)) continue
+    const ours = found.installed.find(own => own.name === name)
+    if (ours === undefined) differences.push(`${name} ${version} is missing`)
+    else if (releaseOf(ours) !== releaseOf(theirs)) differences.push(`${name} is ${ours.version} instead of ${version}`)
+    else if (theirs.source !== ours.source && !isSame(theirs, ours)) differences.push(`${name} has other code`)
+    const needed = requires
+      .filter(line => !/;.*\bextra\b/.test(line))
+      .map(line =>
+        /^[\w.-]*/
+          .exec(line)![0]
+          .replace(/[_.-]+/g, '-')
+          .toLowerCase()
+      )
+    for (const other of wanted.installed) if (needed.includes(other.name)) used.add(other)
+  }
+  return listSome(differences)
+}
+
 export function wheelNameOf({ name, version }: Distribution, tag: string): string {
   return `${name.replaceAll('-', '_')}-${version}-${tag}.whl`
 }
