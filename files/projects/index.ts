@@ -22,7 +22,15 @@ export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
 export { type Entry, isSameTime, isSameVersion, parentsOf } from './entry.ts'
 export { HELD, Journal } from './journal.ts'
-export { contentDigestOf, describeLeftBehind, differencesFrom, type LeftBehind } from './left-behind.ts'
+export {
+  contentDigestOf,
+  describeLeftBehind,
+  describeOtherFiles,
+  differencesFrom,
+  type LeftBehind,
+  shareFlagsFor,
+  withoutListed
+} from './left-behind.ts'
 export {
   ENTRIES_PER_TURN,
   entryAt,

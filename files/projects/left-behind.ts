@@ -1,16 +1,18 @@
 /**
- * Describes the files of a project that do not travel, for a job that starts without the user's machine. Its trainers can then tell when
- * their script has missed one, or has read another copy. The description has no name and no content, only digests of both.
+ * Describes the files of a project that do not travel, so that a job's other machines can tell when their script has missed one, or has read
+ * another copy. The description has no name and no content, only digests of both.
  */
 import { createHash } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
+import { quote } from '../../common/text/index.ts'
 import { childrenOf } from './borrowing.ts'
-import type { Entry } from './entry.ts'
+import { type Entry, parentsOf } from './entry.ts'
 import type { Journal } from './journal.ts'
-import { entryAt } from './listing.ts'
+import { entryAt, named } from './listing.ts'
 import { isOpaqueFolder, isPrivateName } from './never-sent.ts'
+import { IgnoreRules } from './rules.ts'
 import { isRunFolder } from './run-folders.ts'
 import { hasSecretContent } from './secret-files.ts'
 import { quickDigestOf } from './status.ts'
@@ -74,6 +76,28 @@ export async function differencesFrom(
       different.push(path)
   }
   return different
+}
+
+/** Leaves out the paths that `.meshignore` lists, with which the user says that each machine has its own. */
+export async function withoutListed(cwd: string, paths: string[]): Promise<string[]> {
+  if (paths.length === 0) return []
+  const rules = new IgnoreRules()
+  await rules.read(cwd)
+  const isListed = (path: string): boolean => rules.ignores(join(cwd, path), true)
+  return paths.filter(path => ![...parentsOf(path), path].some(isListed))
+}
+
+/** Says that a script has found other files than it would on the user's machine, and how to send those. */
+export function describeOtherFiles(paths: readonly string[], home: string): string {
+  return (
+    `the script uses ${named(paths)}, which has not travelled, and this machine does not have what ${home} has there; ` +
+    `pass ${shareFlagsFor(paths)}, or list it in .meshignore if the script does not need yours`
+  )
+}
+
+export function shareFlagsFor(paths: readonly string[]): string {
+  const byTop = Map.groupBy(paths, path => path.split('/')[0]!)
+  return Array.from(byTop, ([top, own]) => `--share ${quote(own.length > 1 ? top : own[0]!)}`).join(' ')
 }
 
 /** Returns undefined if the file cannot be read. */

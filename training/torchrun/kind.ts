@@ -45,7 +45,7 @@ export function scriptKind(
     worker: ScriptWorker,
     // A job's results are the last snapshots of its checkpoint folder and of its project.
     resultFiles: new RegExp(`^checkpoints/\\d{16}/(state\\.safetensors|manifest\\.json)$|${SNAPSHOT_FILE.source}`),
-    otherFiles: /^((project|resume|requirements)\.safetensors|(environment|packages)\.json)$/,
+    otherFiles: /^((project|resume|requirements)\.safetensors|(environment|packages|left-behind)\.json)$/,
     secretFiles: [VARIABLES_FILE],
     get features() {
       return python === undefined ? [] : [PYTHON_FEATURE, ORIGINAL_FEATURE, ...(environments?.features ?? [])]

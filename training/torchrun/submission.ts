@@ -19,6 +19,7 @@ import {
 import type { Submission } from '../../jobs/index.ts'
 import { type NodePython, packEnvironment } from '../../jobs/python/index.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
+import { packLeftBehind } from '../engines/pytorch/index.ts'
 import { checkProgram } from './program.ts'
 import { RESUME_FILE, type ScriptRecord } from './records.ts'
 import { chooseLayout, describeSizeRules } from './restarts/sizes-core.ts'
@@ -28,7 +29,7 @@ type Spec = ScriptRecord['spec']
 /** Packs the project and the other inputs of a job. @throws InvalidParametersError or TooLargeError that names the path */
 export async function prepareJob(spec: Spec, submission: Submission, node: NodePython): Promise<Pick<ScriptRecord, 'spec' | 'inputs'>> {
   const { folder, details } = submission
-  const { entries, summary } = await surveyProject(spec.project, { shared: spec.share })
+  const { entries, summary, unsent } = await surveyProject(spec.project, { shared: spec.share })
   const noPython = await checkProgram(spec, entries, node.python)
   checkSizes(spec, submission)
   await mkdir(folder, { recursive: true })
@@ -38,6 +39,11 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
     names.push(name)
   }
   await add(PROJECT_FILE, spec.project, entries, await commitOf(spec.project))
+  if (unsent.length > 0 && !submission.hasUpload && mayRunElsewhere(spec, submission)) {
+    const { name, content } = await packLeftBehind(spec.project, unsent)
+    await writeAtomically(join(folder, name), content, { mode: 0o600 })
+    names.push(name)
+  }
   if (spec.resume !== undefined) {
     await add(RESUME_FILE, spec.resume, await listResumed(spec.resume))
     await submission.addInputs(await packSnapshot(spec.resume, folder, ['project']))
@@ -46,6 +52,11 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
   names.push(...(await packEnvironment(spec, node, { ...submission, program })).names)
   details['model'] = [summary]
   return { spec: { ...withoutSecrets(spec), ...(noPython && { noPython }) }, inputs: await submission.addInputs(names) }
+}
+
+/** Describing the files that stay behind takes time, which a job on one machine can save. */
+function mayRunElsewhere({ keepsSize }: Spec, { isEmbedded, startsHere, devices = [] }: Submission): boolean {
+  return !isEmbedded && (!startsHere || !keepsSize || new Set(devices.map(({ node }) => node)).size > 1)
 }
 
 function checkSizes(spec: Spec, { devices = [] }: Submission): void {

@@ -8,6 +8,7 @@ import linecache
 import os
 import re
 import sys
+import time
 import traceback
 from collections.abc import Callable
 from types import ModuleType
@@ -30,6 +31,7 @@ _IS_IMPOSED = "_gradmesh_imposes_ddp"
 _ANY_DEVICES = ("auto", -1, "-1")
 # A script that has not asked for DDP may leave parameters unused, as a GAN does.
 _TOLERANT_DDP = "ddp_find_unused_parameters_true"
+_POLL_SECONDS = 0.01
 # A script learns its rank from torchrun's variables or from its process group.
 _READ_OF_RANK = re.compile(r"""["'](LOCAL_|GROUP_|NODE_|ROLE_)?RANK["']|\bget_rank\(""")
 # A script that forms a group may compute a gradient before that, for example to find its batch size.
@@ -52,6 +54,20 @@ def install(size: int, per_node: bool, report: str, is_told_rank: bool = False) 
             after_import(module, _keep_results_whole)
         check = functools.partial(_check_group, size, per_node, report, is_told_rank)
         after_import("torch.autograd", functools.partial(_before_first_backward, check))
+
+
+def compare_files_at_start(folder: str, end_start: Callable[[], None]) -> None:
+    """Lets the first backward pass wait until training/torchrun/worker/other-files.ts has deleted this process's file in a folder."""
+
+    def wait() -> None:
+        end_start()
+        request = os.path.join(folder, str(os.getpid()))
+        with contextlib.suppress(OSError):
+            os.mknod(request)
+        while os.path.exists(request):
+            time.sleep(_POLL_SECONDS)
+
+    after_import("torch.autograd", functools.partial(_before_first_backward, wait))
 
 
 def _before_first_backward(check: Callable[[], None], autograd: Any) -> None:

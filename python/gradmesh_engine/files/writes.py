@@ -86,6 +86,7 @@ class Writes:
         folders: The folders whose files are saved. The first is the working directory.
         arguments: The script's arguments. What it writes at a path among them is a result even outside those folders.
         made: Is told of each file and folder that the script makes.
+        notes_misses: Whether the journal gets what the script looks for in vain at its start. `made` implies that.
 
     Attributes:
         paths: The files and folders that it has created, replaced or removed. Those that it has only appended to are not among them.
@@ -94,7 +95,9 @@ class Writes:
         earlier: The results of earlier jobs that have stayed on the user's machine.
     """
 
-    def __init__(self, journal: str, folders: Sequence[str], arguments: Sequence[str], made: MadePaths | None = None) -> None:
+    def __init__(
+        self, journal: str, folders: Sequence[str], arguments: Sequence[str], made: MadePaths | None = None, notes_misses: bool = False
+    ) -> None:
         self.paths: set[str] = set()
         self.appended: set[str] = set()
         self.has_started_program = False
@@ -106,7 +109,7 @@ class Writes:
         self.outside = OutsideWrites(self.journal, arguments)
         self._overlay: Overlay | None = None
         self._read: set[str] = set()
-        self.earlier = EarlierResults(self.journal, self.folders[0], is_starting=made is not None)
+        self.earlier = EarlierResults(self.journal, self.folders[0], is_starting=notes_misses or made is not None)
         self._programs = Programs(self.journal, self.folders[0], self.earlier)
 
     def install(self) -> None:

@@ -29,8 +29,11 @@ def add_package(package_folder: str) -> None:
 
 def watch_script() -> None:
     settings = json.loads(os.environ[VARIABLE])
-    writes = importlib.import_module(f"{PACKAGE}.files.writes").Writes(settings["journal"], settings["folders"], sys.argv[1:])
+    module = importlib.import_module(f"{PACKAGE}.files.writes")
+    writes = module.Writes(settings["journal"], settings["folders"], sys.argv[1:], notes_misses="starts" in settings)
     writes.install()
+    if "starts" in settings:
+        importlib.import_module(f"{PACKAGE}.compat.ranks").compare_files_at_start(settings["starts"], writes.earlier.end_start)
     if settings.get("is_trial"):
         writes.make_overlay().open(is_starting=False)
     # Python would not search the project's top folder, so that must not hide an installed package.

@@ -13,6 +13,7 @@ import {
   checkScriptTravels,
   commitOf,
   describeLeftBehind,
+  type Entry,
   unreadable as forbidden,
   type LeftBehind,
   openPrivateFolder,
@@ -142,11 +143,16 @@ export async function packScript(
   const archive = archiveOfFolder(project, entries, await commitOf(project))
   const packed = files(Buffer.from(JSON.stringify(code)), await buffer(archive).catch(forbidden))
   if (!options?.describesUnsent || unsent.length === 0) return packed
-  const left = { version: SOURCE_VERSION, paths: await describeLeftBehind(project, unsent) }
-  return [...packed, { name: LEFT_BEHIND_FILE, content: Buffer.from(JSON.stringify(left)) }]
+  return [...packed, await packLeftBehind(project, unsent)]
 }
 
-/** Returns what the project of a script has left behind, if its job has started without the user's machine. */
+/** Returns the input of a job that describes the entries of its project that do not travel. */
+export async function packLeftBehind(project: string, unsent: readonly Entry[]): Promise<{ name: string; content: Uint8Array }> {
+  const left = { version: SOURCE_VERSION, paths: await describeLeftBehind(project, unsent) }
+  return { name: LEFT_BEHIND_FILE, content: Buffer.from(JSON.stringify(left)) }
+}
+
+/** Returns what the project of a script has left behind, if its job has that input. */
 export async function readLeftBehind(folder: string): Promise<LeftBehind | undefined> {
   const path = join(folder, LEFT_BEHIND_FILE)
   if (!existsSync(path)) return undefined

@@ -23,6 +23,7 @@ import {
   type Start
 } from './calls.ts'
 import { bindingOf, commandOf, type Project } from './launch.ts'
+import { OtherFiles } from './other-files.ts'
 import { SETTLE_TIMEOUT_MS } from './rank-calls.ts'
 import type { RankFiles } from './rank-files.ts'
 import { numbered, type Rank } from './ranks-core.ts'
@@ -67,6 +68,8 @@ export class Attempt {
   #port: ReservedPort | undefined
   #process: ScriptProcess | undefined
   #restoring: Promise<unknown> | undefined
+  /** Only the first worker on a node has it. */
+  #otherFiles: OtherFiles | undefined
   #isOver = false
   /** This worker's rank in the script, once that has been started. */
   #rank = 0
@@ -113,7 +116,17 @@ export class Attempt {
   }
 
   async restore(snapshot: string | null): Promise<Entry[]> {
-    const { record, worker, locate } = this.#init
+    const { record, worker, project, files, locate } = this.#init
+    if (project.left !== undefined) {
+      this.#otherFiles = new OtherFiles({
+        left: project.left,
+        jobFolder: worker.folder,
+        project,
+        working: files.working,
+        home: record.submitter
+      })
+      await this.#needingRoom(this.#otherFiles.prepare())
+    }
     const initial = record.spec.resume === undefined ? undefined : join(worker.folder, RESUME_FILE)
     const archive = snapshot === null ? initial : await this.#needingRoom(locate(snapshot))
     this.#checkNotOver()
@@ -154,7 +167,8 @@ export class Attempt {
     }
     // The exit is read first, so that the listing has everything that a script wrote before it ended.
     const { exit } = this.#process
-    const own = { ...(exit && { exit }), lacksGroup: existsSync(this.files.reportOf(this.#rank)) }
+    const judged = this.#otherFiles === undefined || this.#isOver ? exit && { exit } : await this.#otherFiles.poll(exit)
+    const own = { ...judged, lacksGroup: existsSync(this.files.reportOf(this.#rank)) }
     return folder ? { ...own, ...(await this.files.poll(isUrgent)), folder: await this.#folder.scan() } : own
   }
 

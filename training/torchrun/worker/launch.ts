@@ -2,21 +2,22 @@
 import { existsSync, readFileSync } from 'node:fs'
 import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
-import { type PrivateFolder, withLocalPaths } from '../../../files/projects/index.ts'
+import { type LeftBehind, type PrivateFolder, withLocalPaths } from '../../../files/projects/index.ts'
 import type { JobPython } from '../../../jobs/python/index.ts'
 import { type NumaPlace, onlyVisibleByNumber } from '../../../mesh/index.ts'
 import { withWorld } from '../placeholders-core.ts'
 import type { ScriptRecord } from '../records.ts'
 import { CHECKPOINT_VARIABLE, NUMA_VARIABLE } from '../types.ts'
 import type { ScriptInit, Start } from './calls.ts'
+import { startsFolderOf } from './other-files.ts'
 import type { RankFiles } from './rank-files.ts'
 import { type Rank, rankEnvironment, worldOf } from './ranks-core.ts'
 import { interfaceOf } from './routes.ts'
 import type { ScriptProcessInit } from './script-process.ts'
 import { spreadVariable } from './spread.ts'
 
-/** A job's project on this node, and the Python that runs it. */
-export type Project = PrivateFolder & JobPython
+/** A job's project on this node, and the Python that runs it. Only another machine than the user's has `left`. */
+export type Project = PrivateFolder & JobPython & { left?: LeftBehind | undefined }
 
 export function commandOf(
   record: ScriptRecord,
@@ -36,6 +37,7 @@ export function commandOf(
     folders: [cwd, place.checkpointFolder],
     ...(ranks.some(({ node }) => node !== self.node) && { barriers: files.barriers }),
     ...(privateFolder && { is_trial: true }),
+    ...(project.left && { starts: startsFolderOf(jobFolder) }),
     ...(!isPlain && {
       world: { size: ranks.length, per_node: perNode, report: files.reportOf(self.rank), is_told_rank: isToldRank(record.spec, cwd) }
     })

@@ -307,6 +307,8 @@ export class Supervisor {
     if (answers.length === this.#init.ranks.length && exits.length < ranks.length && exits.every(exit => exit.code === 0))
       this.#ranAt = performance.now()
     if (answers.some(answer => answer.lacksGroup)) throw new InvalidParametersError(SEPARATE_MODELS)
+    for (const { rank, otherFiles } of answers)
+      if (otherFiles !== undefined) throw new InvalidParametersError(`on ${rank.node}, ${otherFiles}`)
     for (const { rank, folder, written = [] } of answers) {
       if (folder !== undefined)
         this.#unsaved[rank.nodeRank] = { project: written, folder: this.#snapshots.writtenBy(rank.nodeRank, folder.entries) }

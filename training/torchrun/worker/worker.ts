@@ -12,7 +12,7 @@ import { countOf, FRESH_START, groupRecord, locationOf, originalNodeOf, type Sco
 import type { JobEvent } from '../../../jobs/types.ts'
 import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../../jobs/worker-process/index.ts'
 import { createIdentity } from '../../../mesh/index.ts'
-import type { Log } from '../../engines/pytorch/index.ts'
+import { type Log, readLeftBehind } from '../../engines/pytorch/index.ts'
 import { holdDevice } from '../../trainer/device-hold.ts'
 import { type ScriptRecord, scriptRecord } from '../records.ts'
 import { LocalDisk } from '../restarts/local-disk.ts'
@@ -227,7 +227,8 @@ export class Worker extends Notices {
     const python = await openEnvironment(spec, node, { ...options, self }).catch(error => this.failToInstall(error))
     if (python === undefined) return
     await warnOfOtherPackages(python, { self, submitter }, options)
-    this.#project = { ...copy, ...python }
+    const left = self === originalNodeOf(this.#record) ? undefined : await readLeftBehind(argument.folder)
+    this.#project = { ...copy, ...python, left }
   }
 
   /** Rank 0 may continue from a checkpoint that the ranks on other machines lack. */

@@ -5,14 +5,14 @@ import { dirname, join, relative } from 'node:path'
 import { hasProject, type MadePaths, pairByDigits, pairPaths, WorkingFolder } from '../../../files/index.ts'
 import {
   commitLinkOf,
+  describeOtherFiles,
   differencesFrom,
-  IgnoreRules,
   type Log,
   type PrivateFolder,
-  parentsOf,
   totalBytes,
   WORK_FOLDER,
-  withLocalPaths
+  withLocalPaths,
+  withoutListed
 } from '../../../files/projects/index.ts'
 import { locationOf, originalNodeOf } from '../../../jobs/records.ts'
 import type { FilesCall } from '../../engines/pytorch/schema.ts'
@@ -26,7 +26,6 @@ import { describeOtherRegion, regionOf } from './region.ts'
 import {
   describeLateReads,
   describeMissingReads,
-  describeOtherFiles,
   describeStartUp,
   describeUnsent,
   findStartUp,
@@ -230,12 +229,7 @@ export class ScriptFolder {
     const copies = reads.filter(({ path, isSent }) => !isSent && !isOfJob(path) && isOwnCopy(join(cwd, path)))
     const different =
       left === undefined ? (await readsMissingIn(cwd, copies)).map(({ path }) => path) : await differencesFrom(left, cwd, journal, isOfJob)
-    if (different.length === 0) return []
-    // With `.meshignore`, the user says that each machine has its own.
-    const rules = new IgnoreRules()
-    await rules.read(cwd)
-    const isListed = (path: string): boolean => rules.ignores(join(cwd, path), true)
-    return different.filter(path => ![...parentsOf(path), path].some(isListed))
+    return await withoutListed(cwd, different)
   }
 
   async #namePrivate(reads: StartUp['reads']): Promise<void> {

@@ -8,7 +8,7 @@ import { stat } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { quote } from '../../../common/text/index.ts'
 import { fingerprintOf, type MadePaths, type Read } from '../../../files/index.ts'
-import { contentDigestOf, type Journal, named, totalBytes } from '../../../files/projects/index.ts'
+import { contentDigestOf, type Journal, named, shareFlagsFor, totalBytes } from '../../../files/projects/index.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { MAX_NAMED } from './handover.ts'
 import { type Region, regionOf } from './region.ts'
@@ -85,19 +85,6 @@ export function describeMissingReads(reads: StartUp['reads'], home: string, node
     `the script has read ${named(paths)} on ${home}, which has not travelled to ${node}; ` +
     `if it needs more from there than its first weights, pass ${shareFlagsFor(paths)}`
   )
-}
-
-/** Says why a trainer stays out whose script has found other files than it would on the user's machine. */
-export function describeOtherFiles(paths: readonly string[], home: string): string {
-  return (
-    `the script uses ${named(paths)}, which has not travelled, and this machine does not have what ${home} has there; ` +
-    `pass ${shareFlagsFor(paths)}, or list it in .meshignore if the script does not need yours`
-  )
-}
-
-function shareFlagsFor(paths: readonly string[]): string {
-  const byTop = Map.groupBy(paths, path => path.split('/')[0]!)
-  return Array.from(byTop, ([top, own]) => `--share ${quote(own.length > 1 ? top : own[0]!)}`).join(' ')
 }
 
 /** Returns the shallowest paths that a private folder has borrowed from the user's project, without secrets, environments and run folders. */
