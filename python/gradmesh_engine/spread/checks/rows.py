@@ -6,6 +6,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from types import NoneType
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ Layout = Sequence[int | None]
 _MAX_LAYOUTS = 12
 # A large tensor is compared as this many sums, so that a trial needs little more memory than a step. It is a prime.
 _SUMS = 4093
+_SCALARS = (NoneType, bool, int, float, str, torch.dtype, enum.Enum)
 
 
 def layouts_for(tensors: Sequence[torch.Tensor]) -> Iterator[Layout]:
@@ -85,12 +87,12 @@ def flatten_output(output: Any, state: set[int], containers: Sequence[Any] = ())
     seen: dict[int, tuple[int, Any]] = {id(container): (place, container) for place, container in enumerate(containers)}
 
     def visit(value: Any) -> None:
-        if value is None or isinstance(value, bool | int | float | str | torch.dtype | enum.Enum):
+        if isinstance(value, _SCALARS):
             return form.append(repr(value))
         form.append(value.__name__ if isinstance(value, type) else type(value).__name__)
         if isinstance(value, tuple):
             parts = list(value)
-        elif isinstance(value, type | torch.device) or (id(value) in state and not isinstance(value, torch.Tensor)):
+        elif isinstance(value, (type, torch.device)) or (id(value) in state and not isinstance(value, torch.Tensor)):
             return None
         elif id(value) in seen:
             return form.append(seen[id(value)][0])
@@ -100,10 +102,12 @@ def flatten_output(output: Any, state: set[int], containers: Sequence[Any] = ())
                 refuse_attributes(value, "returns")
                 tensors.append(value)
                 return form.append((str(value.dtype), value.requires_grad, [size == 1 for size in value.shape]))
-            if not (isinstance(value, list | dict) or hasattr(value, "__dict__")) or callable(value) or isinstance(value, torch.Tensor):
+            if not (isinstance(value, (list, dict)) or hasattr(value, "__dict__")) or callable(value) or isinstance(value, torch.Tensor):
                 raise Doubt(f"it returns a {type(value).__name__}, whose parts cannot be joined")
-            items = value.items() if isinstance(value, dict) else value if isinstance(value, list) else ()
-            parts = [*items, *getattr(value, "__dict__", {}).items()]
+            items = itertools.chain(*value.items()) if isinstance(value, dict) else value if isinstance(value, list) else ()
+            attributes = getattr(value, "__dict__", {})
+            form.append(list(attributes))
+            parts = [*items, *attributes.values()]
         form.append(len(parts))
         for part in parts:
             visit(part)

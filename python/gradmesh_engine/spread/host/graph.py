@@ -27,6 +27,10 @@ def note_gradient_input(value: Any) -> None:
         _asked_for[id(value)] = value
 
 
+def _is_watched(tensor: torch.Tensor) -> bool:
+    return tensor.retains_grad or has_hooks(tensor) or id(tensor) in _asked_for
+
+
 class Call(Protocol):
     def gradients_between(
         self, own: Sequence[torch.Tensor], place: int, direction: torch.Tensor, earlier: Collection[int]
@@ -94,9 +98,8 @@ class _Connect(torch.autograd.Function):
         direction, added = directions[0], additions.pop((current_backward_pass(), ctx.place), None)
         if direction is not None and added is not None:
             direction = direction - added
-        watched = [place for place, tensor in ctx.earlier.items() if tensor.retains_grad or has_hooks(tensor) or id(tensor) in _asked_for]
         found = {}
-        if direction is not None and watched:
+        if direction is not None and (watched := [place for place, tensor in ctx.earlier.items() if _is_watched(tensor)]):
             found = dict(zip(watched, call.gradients_between(own, ctx.place, direction, watched), strict=True))
         for place, gradient in found.items():
             key = current_backward_pass(), place

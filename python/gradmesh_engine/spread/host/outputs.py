@@ -118,7 +118,7 @@ class Outputs:
             remote.shards[place].recipe = call.recipe(functools.partial(self._repeats.output, remote, place))
         shape = [size + sum(sizes) * (dim == join.dim) for dim, size in enumerate(own.shape)]
         origin = Origin(math.prod(shape) * own.element_size(), functools.partial(self._deferral.note_read, place), call.values)
-        shards, geometry = [remote.shards[place] for remote in call.remotes], (shape, _strides_for(shape, join), 0)
+        shards, geometry = [remote.shards[place] for remote in call.remotes], (shape, _strides_for(tuple(shape), tuple(join.order)), 0)
         own = keeping_order(own) if call.sizes[0] == 1 else own
         return join_in_place(
             Values(own.detach(), shards, join.dim, sizes, frozenset([origin]), None, geometry), own, *parts[1 - self._first :]
@@ -139,7 +139,7 @@ class Outputs:
         call, join, own, shape = self._call, self._rule.joins[place], parts[0].detach(), list(parts[-1].shape)
         assert call.trim is not None
         trim, repeats, note_read = call.trim, self._repeats, self._note_padding_read
-        dims, strides = trim.padding.dims[place], _strides_for(shape, join)
+        dims, strides = trim.padding.dims[place], _strides_for(tuple(shape), tuple(join.order))
         has_places = join.how == "rows" and shape[join.dim] == len(trim.order) and [shape[dim] for dim in dims] == [trim.width]
         places = Places(trim, join.dim, dims[0]) if has_places else None
         shards = [(remote.shards[place], part.shape) for remote, part in zip(call.remotes, parts[1:], strict=False)]
@@ -172,5 +172,6 @@ def _placeholder(shape: Sequence[int], like: torch.Tensor) -> torch.Tensor:
     return torch.empty_strided(shape, [0] * len(shape), dtype=like.dtype, device=like.device)
 
 
-def _strides_for(shape: Sequence[int], join: Join) -> list[int]:
-    return dense_strides(shape, [len(shape) - (join.order.index(dim) if join.order else dim) for dim in range(len(shape))])
+@functools.lru_cache(maxsize=1024)
+def _strides_for(shape: tuple[int, ...], order: tuple[int, ...]) -> tuple[int, ...]:
+    return tuple(dense_strides(shape, [len(shape) - (order.index(dim) if order else dim) for dim in range(len(shape))]))
