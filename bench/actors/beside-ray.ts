@@ -149,7 +149,7 @@ export async function pythonBesideRay(python: string | undefined): Promise<void>
     const first = await startNode(caller, ['--python', '--threads=1'])
     const { peer } = await startNode(server, ['--python', '--threads=1', '--label=host=server'], { invitedBy: first })
     await until('the nodes to meet', async () =>
-      (await first.client.status()).members.some(member => member.peer === peer && member.python)
+      (await first.client.status()).members.some(member => member.peer === peer && member.python !== undefined)
     )
     const ours = await measure([])
     for (const host of [caller, server]) host.signal('SIGKILL')
