@@ -41,6 +41,7 @@ for epoch in job.epochs(6):
         if epoch in (0, 2):
             (out / "best.pt").write_bytes(random.Random(epoch).randbytes(40_000_000 if epoch else 100))
 `
+const PYTHONPATH = fileURLToPath(new URL('../../../../python', import.meta.url))
 const PROJECT = { 'train.py': SCRIPT, 'results.csv': 'earlier\n' }
 
 function filesIn(host: Host, folder: string) {
@@ -57,7 +58,6 @@ t.test('a job whose large save is lost returns to a checkpoint, and ends with th
   const [a, b] = ['a', 'b'].map(name => network.addHost(name))
   const [, other] = await startMesh([a, b], ['--python'])
   for (const [name, content] of Object.entries(PROJECT)) a.write({ [`plain/${name}`]: content, [`project/${name}`]: content })
-  const PYTHONPATH = fileURLToPath(new URL('../../../../python', import.meta.url))
   await a.output([python, 'train.py'], { cwd: 'plain', env: { PYTHONPATH } })
 
   await a.output('touch /tmp/hold-2 /tmp/hold-4')
@@ -74,6 +74,42 @@ t.test('a job whose large save is lost returns to a checkpoint, and ends with th
   const log = await b.output(`mesh logs ${job}`)
   t.match(await other.client.job(job), { state: 'done' }, log)
   t.match(log, /the main trainer was lost .* returns to its last checkpoint/)
+  await b.output(`mesh fetch ${job} --out run`)
+  t.same(filesIn(b, 'run/project-files'), filesIn(a, 'plain'), log)
+})
+
+const SAVES_LAST = `import os, random, torch, gradmesh
+os.makedirs("out", exist_ok=True)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(2):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(12, 4), 4)):
+        for x in step:
+            model(x).mean().backward()
+        optimizer.step()
+    if job.is_main:
+        with open("out/best.pt", "wb") as file:
+            file.write(random.Random(epoch).randbytes(40_000_000 if epoch else 100))
+        print("saved epoch", epoch, flush=True)
+`
+
+t.test("a job that loses its last epoch's save writes that again", options, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  const [, other] = await startMesh([a, b], ['--python'])
+  a.write({ 'plain/train.py': SAVES_LAST, 'project/train.py': SAVES_LAST })
+  await a.output([python, 'train.py'], { cwd: 'plain', env: { PYTHONPATH } })
+
+  a.limit(4)
+  const command = a.start('mesh train train.py --trainers 2 --out run', { cwd: 'project' })
+  const [, job] = await command.waitFor(/job (\w+), results in/)
+  await command.waitFor(/saved epoch 1/)
+  a.powerOff()
+
+  await until('the end of the job', async () => (await other.client.job(job)).finished !== undefined, 240_000)
+  const log = await b.output(`mesh logs ${job}`)
+  t.match(await other.client.job(job), { state: 'done' }, log)
   await b.output(`mesh fetch ${job} --out run`)
   t.same(filesIn(b, 'run/project-files'), filesIn(a, 'plain'), log)
 })
