@@ -1,5 +1,6 @@
 // The messages between a node and Python. A frame is a four-byte big-endian length, a header in JSON, and then the parts of its values,
 // whose lengths the header lists as `sizes`. python/gradmesh/_remote/frames.py is the other side.
+import { Socket, type SocketConstructorOpts } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { feeder } from '../sandbox/frames.ts'
 import { allocateSegment } from '../spare-segments.ts'
@@ -12,33 +13,62 @@ const MAX_FRAME_BYTES = 2 ** 31
 /** The parts of a smaller frame share one buffer. */
 const SHARED_BYTES = 64 * 1024
 
+/** Small frames are read into this. Each read is used up before the next begins. */
+const scratch = Buffer.allocUnsafeSlow(SHARED_BYTES)
+
 export function sizeOfParts(parts: readonly Uint8Array[]): number {
   return parts.reduce((sum, part) => sum + part.length, 0)
 }
 
-/** @param written - is called once the values are no longer needed */
-export function sendFrame(socket: Duplex, header: object, values: readonly Parts[] = [], written?: () => void): void {
-  if (!socket.writable) return
-  const text = JSON.stringify({ ...header, sizes: values.map(parts => parts.map(part => part.length)) })
-  const head = Buffer.from(`    ${text}`)
-  head.writeUInt32BE(head.length - 4)
-  const parts = [head, ...values.flat()]
-  const chunks = sizeOfParts(parts) < SHARED_BYTES ? [Buffer.concat(parts)] : parts
-  socket.cork()
-  for (const chunk of chunks) socket.write(chunk, chunk === chunks.at(-1) ? written : undefined)
-  socket.uncork()
-}
+/** A connection to a Python process. If a frame is malformed or `onFrame` throws, `socket` is destroyed with that error. */
+export class Frames {
+  /** It replaces the given socket, and each closes with the other. */
+  readonly socket: Socket
+  onFrame: (header: any, values: Parts[]) => void = () => {}
+  readonly #prefix = Buffer.allocUnsafe(4)
 
-/** Calls back for each frame. If one is malformed or the callback throws, the socket is destroyed with that error. */
-export function readFrames<Header>(socket: Duplex, onFrame: (header: Header, values: Parts[]) => void): void {
-  const feed = feeder(function* () {
-    const prefix = Buffer.allocUnsafe(4)
-    yield prefix
-    if (prefix.readUInt32BE() > MAX_HEADER_BYTES) throw new Error('the header of a frame is too long')
-    const text = Buffer.allocUnsafe(prefix.readUInt32BE())
+  /** @param given - a socket that has received no frame yet */
+  constructor(given: Duplex) {
+    const { feed, place } = feeder(() => this.#readFrame())
+    const callback = (count: number, buffer: Uint8Array): boolean => {
+      try {
+        feed(buffer.subarray(0, count))
+      } catch (error) {
+        this.socket.destroy(error as Error)
+      }
+      return true
+    }
+    // Only a new socket can read straight into an array. Any other allocates each chunk, which keeps the garbage collector busy.
+    const owner = given as Duplex & { _handle: SocketConstructorOpts['handle'] | null }
+    const options = { handle: owner._handle!, onread: { buffer: () => place(SHARED_BYTES) ?? scratch, callback } }
+    owner._handle = null
+    this.socket = new Socket(options).once('close', () => given.destroy())
+    given.once('close', () => this.socket.destroy())
+  }
+
+  /** @param written - is called once large values are no longer needed */
+  send(header: object, values: readonly Parts[] = [], written?: () => void): void {
+    const { socket } = this
+    if (!socket.writable) return
+    const text = JSON.stringify({ ...header, sizes: values.map(parts => parts.map(part => part.length)) })
+    const head = Buffer.from(`    ${text}`)
+    head.writeUInt32BE(head.length - 4)
+    const chunks: Uint8Array[] = [head]
+    for (const parts of values) for (const part of parts) chunks.push(part)
+    if (sizeOfParts(chunks) < SHARED_BYTES) return void socket.write(Buffer.concat(chunks))
+    socket.cork()
+    for (const chunk of chunks) socket.write(chunk, chunk === chunks.at(-1) ? written : undefined)
+    socket.uncork()
+  }
+
+  *#readFrame(): Generator<Uint8Array, void, void> {
+    yield this.#prefix
+    if (this.#prefix.readUInt32BE() > MAX_HEADER_BYTES) throw new Error('the header of a frame is too long')
+    const text = Buffer.allocUnsafe(this.#prefix.readUInt32BE())
     yield text
-    const header: Header & { sizes: number[][] } = JSON.parse(text.toString())
-    const total = header.sizes.flat().reduce((sum, size) => sum + size, 0)
+    const header: { sizes: number[][] } = JSON.parse(text.toString())
+    let total = 0
+    for (const sizes of header.sizes) for (const size of sizes) total += size
     if (!(total <= MAX_FRAME_BYTES)) throw new Error(`a frame of ${total} bytes is too long`)
     const shared = total < SHARED_BYTES ? Buffer.allocUnsafe(total) : undefined
     let offset = 0
@@ -47,14 +77,8 @@ export function readFrames<Header>(socket: Duplex, onFrame: (header: Header, val
       return shared?.subarray(offset - size, offset) ?? allocateSegment(size)
     }
     const values = header.sizes.map(sizes => sizes.map(allocate))
-    yield* shared === undefined ? values.flat() : [shared]
-    onFrame(header, values)
-  })
-  socket.on('data', (chunk: Uint8Array) => {
-    try {
-      if (!socket.destroyed) feed(chunk)
-    } catch (error) {
-      socket.destroy(error as Error)
-    }
-  })
+    if (shared === undefined) yield* values.flat()
+    else yield shared
+    this.onFrame(header, values)
+  }
 }

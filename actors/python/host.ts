@@ -11,7 +11,7 @@ import type { RuntimeMesh } from '../runtime-types.ts'
 import type { Traits } from '../sandbox/index.ts'
 import { type BehaviourHost, type DeployedCode, PythonBehaviour } from './behaviour.ts'
 import { Callers } from './callers.ts'
-import { readFrames } from './frames.ts'
+import { Frames } from './frames.ts'
 import { hostsOf, obstacleTo } from './hosts.ts'
 import { type Owner, Pool } from './pool.ts'
 import type { Launch } from './process.ts'
@@ -58,7 +58,7 @@ export class PythonHost {
     this.#init = init
     this.#programs = new Programs(mesh, () => this.#sweep())
     this.#shared = {
-      pool: new Pool({ launch, host: () => mesh.hostName(mesh.peer), serve: (channel, owner) => this.#session(channel, owner) }),
+      pool: new Pool({ launch, host: () => mesh.hostName(mesh.peer), serve: (frames, owner) => this.#session(frames, owner) }),
       callers: new Callers(mesh),
       cores: pLimit(1),
       isLive: program => this.#programs.isLive(program),
@@ -78,10 +78,12 @@ export class PythonHost {
   }
 
   /** Serves a program until its connection ends. The program can run any code on the nodes that have Python. */
-  serve(socket: Duplex): void {
-    const session = this.#session(socket)
+  serve(connection: Duplex): void {
+    const frames = new Frames(connection)
+    const { socket } = frames
+    const session = this.#session(frames)
     this.#sockets.add(socket)
-    readFrames<any>(socket, (header, values) => session.receive(header, values))
+    frames.onFrame = (header, values) => session.receive(header, values)
     socket.on('error', error => this.#init.logger.debug(`the connection of a Python program has failed: ${error.message}`))
     socket.once('end', () => socket.destroy())
     socket.once('close', () => this.#sockets.delete(socket) && session.close())
@@ -135,10 +137,10 @@ export class PythonHost {
     return coresOf(mesh.capabilities(mesh.peer))
   }
 
-  #session(socket: Duplex, owner?: Owner): Session {
+  #session(frames: Frames, owner?: Owner): Session {
     const { runtime, deployed } = this.#attached!
     const { callers } = this.#shared
-    return new Session({ ...this.#init, callable: runtime.callable, programs: this.#programs, callers, deployed }, socket, owner)
+    return new Session({ ...this.#init, callable: runtime.callable, programs: this.#programs, callers, deployed }, frames, owner)
   }
 
   async #admit(behaviour: PythonBehaviour): Promise<void> {

@@ -1,8 +1,7 @@
-import type { Duplex } from 'node:stream'
 import { OverloadedError, orAborted, UnreachableError } from '../../common/index.ts'
 import type { Callable, TurnScope } from '../calls/index.ts'
 import { outsideTurns } from '../calls/index.ts'
-import type { Parts } from './frames.ts'
+import { Frames, type Parts } from './frames.ts'
 import { type Launch, type Setup, WorkerProcess } from './process.ts'
 
 /** An idle process keeps its imports for this long, unless its program ends. */
@@ -43,7 +42,7 @@ export interface Worker {
 export interface PoolInit {
   launch: Launch
   host(): string
-  serve(channel: Duplex, owner: Owner): Requests
+  serve(frames: Frames, owner: Owner): Requests
 }
 
 /** Holds the Python processes of this node. A function borrows one for each turn, so a program's functions share their imports. */
@@ -102,8 +101,9 @@ export class Pool {
 
   async #start(owner: Owner, setup: Setup, key: string): Promise<Worker> {
     const launched = await this.#init.launch(setup, this.#closed.signal)
-    const requests = this.#init.serve(launched.channel, owner)
-    const process = new WorkerProcess({ launched, host: this.#init.host(), onRequest: (...frame) => requests.receive(...frame) })
+    const frames = new Frames(launched.channel)
+    const requests = this.#init.serve(frames, owner)
+    const process = new WorkerProcess({ launched, frames, host: this.#init.host(), onRequest: (...frame) => requests.receive(...frame) })
     const worker: Worker = { process, requests, owner, key }
     this.#all.add(worker)
     void process.ended.then(() => {

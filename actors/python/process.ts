@@ -1,7 +1,7 @@
 import type { Duplex, Readable } from 'node:stream'
 import { ActorError, InvalidParametersError, OutcomeUnknownError, toWireError } from '../../common/index.ts'
 import { recycleSegments } from '../spare-segments.ts'
-import { type Parts, readFrames, sendFrame } from './frames.ts'
+import type { Frames, Parts } from './frames.ts'
 import type { Failure, Outcome, Printed } from './messages.ts'
 
 /** All that decides how a process starts. */
@@ -55,6 +55,8 @@ export interface Observer {
 
 export interface WorkerProcessInit {
   launched: LaunchedProcess
+  /** Those of its channel. */
+  frames: Frames
   /** The name of this machine. */
   host: string
   /** Gets the frames with which the code makes calls of its own. */
@@ -79,13 +81,13 @@ export class WorkerProcess {
 
   constructor(init: WorkerProcessInit) {
     this.#init = init
-    const { launched } = init
-    readFrames<Done | { type: 'print'; printed: Printed }>(launched.channel, (header, values) => {
+    const { launched, frames } = init
+    frames.onFrame = (header: Done | { type: 'print'; printed: Printed }, values) => {
       if (header.type === 'done') this.#done(header, values)
       else if (header.type === 'print') this.observer?.printed([header.printed[0], launched.mask.text(header.printed[1])])
       else init.onRequest(header, values)
-    })
-    launched.channel.on('error', () => launched.kill('SIGKILL'))
+    }
+    frames.socket.on('error', () => launched.kill('SIGKILL'))
     // Native code and child processes write to the descriptors.
     for (const stream of ['stdout', 'stderr'] as const) {
       launched[stream].setEncoding('utf8').on('data', (text: string) => {
@@ -126,7 +128,7 @@ export class WorkerProcess {
     return new Promise(resolve => {
       this.#order = { what, outcomes: [], resolve }
       const written = order.type === 'run' ? () => recycleSegments(values.flat()) : undefined
-      sendFrame(this.#init.launched.channel, { ...order, what, host: this.#init.host }, values, written)
+      this.#init.frames.send({ ...order, what, host: this.#init.host }, values, written)
     })
   }
 

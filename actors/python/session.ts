@@ -1,5 +1,4 @@
 import { randomBytes, randomUUID } from 'node:crypto'
-import type { Duplex } from 'node:stream'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { InvalidParametersError, type Logger, NotFoundError, TooLargeError, toWireError } from '../../common/index.ts'
 import type { Mesh } from '../../mesh/index.ts'
@@ -13,7 +12,7 @@ import { recycleSegments } from '../spare-segments.ts'
 import { tasksOf } from '../tasks/client.ts'
 import { encodeValue, MAX_VALUE } from '../values.ts'
 import type { Callers } from './callers.ts'
-import { type Parts, sendFrame, sizeOfParts } from './frames.ts'
+import { type Frames, type Parts, sizeOfParts } from './frames.ts'
 import { obstacleTo } from './hosts.ts'
 import { type Code, type News, PythonMap, type PythonMapOptions } from './map.ts'
 import { type CodeName, delayAfter, isFailure, type Outcome, type Printed, type Reply, type Request, TASK_METHOD } from './messages.ts'
@@ -60,7 +59,7 @@ type Of<Type> = Extract<Message, { type: Type }>
 export class Session implements Requests {
   turn: CallingTurn | undefined
   readonly #init: SessionInit
-  readonly #socket: Duplex
+  readonly #frames: Frames
   readonly #owner: Owner | undefined
   /** It also names the session's own program. */
   readonly #id = randomBytes(8).toString('hex')
@@ -71,9 +70,9 @@ export class Session implements Requests {
   #offers = 0
 
   /** @param owner - that of a worker's process */
-  constructor(init: SessionInit, socket: Duplex, owner?: Owner) {
+  constructor(init: SessionInit, frames: Frames, owner?: Owner) {
     this.#init = init
-    this.#socket = socket
+    this.#frames = frames
     this.#owner = owner
   }
 
@@ -260,10 +259,10 @@ export class Session implements Requests {
       return outcome.raised?.pickle ?? []
     })
     const header = { id, indices: outcomes.map(({ index }) => index), failures, ...rest }
-    sendFrame(this.#socket, header, values, () => recycleSegments(values.flat()))
+    this.#frames.send(header, values, () => recycleSegments(values.flat()))
   }
 
   #send(header: object): void {
-    sendFrame(this.#socket, header)
+    this.#frames.send(header)
   }
 }

@@ -65,7 +65,7 @@ export function framedPort(socket: Duplex, broken: (reason: string) => void, res
     if (message.type === 'reply') callback({ type: 'failed', id: message.id, error: toWireError(final) })
   }
 
-  const feed = feeder(readMessage)
+  const { feed } = feeder(readMessage)
   // If the pipe fails or ends early, the other process has exited, and that is reported instead.
   socket.on('data', (chunk: Uint8Array) => {
     try {
@@ -83,16 +83,24 @@ export function framedPort(socket: Duplex, broken: (reason: string) => void, res
   }
 }
 
-/** Returns a function that passes chunks to one reader after the other. It keeps no reference to a chunk. */
-export function feeder(createReader: () => Reader): (chunk: Uint8Array) => void {
+interface Feeder {
+  /** Passes a chunk to one reader after the other, and keeps no reference to it. */
+  feed(chunk: Uint8Array): void
+  /** Returns the memory that the next bytes belong in, if it has at least this size. A chunk that is read into it is not copied. */
+  place(leastBytes: number): Uint8Array | undefined
+}
+
+export function feeder(createReader: () => Reader): Feeder {
   let reader = createReader()
   let wanted: Uint8Array | number = 0
   let filled = 0
-  return chunk => {
+  const place = (leastBytes: number) =>
+    typeof wanted !== 'number' && wanted.length - filled >= leastBytes ? wanted.subarray(filled) : undefined
+  const feed = (chunk: Uint8Array): void => {
     for (let offset = 0; ;) {
       const missing = (typeof wanted === 'number' ? wanted : wanted.length) - filled
       const count = Math.min(missing, chunk.length - offset)
-      if (typeof wanted !== 'number') wanted.set(chunk.subarray(offset, offset + count), filled)
+      if (typeof wanted !== 'number' && !isPlaced(chunk, wanted, filled)) wanted.set(chunk.subarray(offset, offset + count), filled)
       offset += count
       filled += count
       if (count < missing) return
@@ -102,6 +110,11 @@ export function feeder(createReader: () => Reader): (chunk: Uint8Array) => void 
       filled = 0
     }
   }
+  return { feed, place }
+}
+
+function isPlaced(chunk: Uint8Array, target: Uint8Array, at: number): boolean {
+  return chunk.byteOffset === target.byteOffset + at && chunk.buffer === target.buffer
 }
 
 function encodeMessage(message: Message): Uint8Array[] {

@@ -28,7 +28,10 @@ class Code:
 
 
 class Link:
-    """A thread reads the node's frames, and hands each to the request that has its id. In a worker, the others are its orders."""
+    """A thread reads the node's frames, and hands each to the request that has its id. In a worker, the others are its orders.
+
+    That thread starts with the first request. Until then, a worker reads its orders itself, which saves waking a second thread for each.
+    """
 
     def __init__(self, channel: Channel, *, is_private: bool = False) -> None:
         self.channel = channel
@@ -41,7 +44,21 @@ class Link:
         self._types: dict[tuple[str, str], tuple[Header, str]] = {}
         self._sent_codes: dict[str, str] = {}
         self._sending = threading.Lock()
-        threading.Thread(target=self._read, name="gradmesh", daemon=True).start()
+        self._reading = threading.Lock()
+        self._has_thread = False
+
+    def next_order(self) -> Frame:
+        while self.orders.empty() and self._reading.acquire(blocking=False):
+            try:
+                self._read_frame()
+            finally:
+                self._reading.release()
+        return self.orders.get()
+
+    def start_reading(self) -> None:
+        if not self._has_thread:
+            threading.Thread(target=self._read_all, name="gradmesh", daemon=True).start()
+            self._has_thread = True
 
     def send(self, header: Header, values: Sequence[Parts] = (), code: Code | None = None) -> None:
         if code is None:
@@ -68,13 +85,16 @@ class Link:
             request.is_answered = True
             return answer
 
-    def _read(self) -> None:
+    def _read_all(self) -> None:
+        with self._reading:
+            while self.is_open:
+                self._read_frame()
+
+    def _read_frame(self) -> None:
         try:
-            while True:
-                frame = self.channel.receive()
-                if (inbox := self.inboxes.get(frame[0]["id"]) if "id" in frame[0] else self.orders) is not None:
-                    inbox.put(frame)
-                del frame
+            frame = self.channel.receive()
+            if (inbox := self.inboxes.get(frame[0]["id"]) if "id" in frame[0] else self.orders) is not None:
+                inbox.put(frame)
         except EOFError, OSError, MemoryError:
             self.is_open = False
             for inbox in (self.orders, *list(self.inboxes.values())):
@@ -85,6 +105,7 @@ class Request:
     """One exchange with the node. Leaving it cancels what the node has not finished."""
 
     def __init__(self, link: Link) -> None:
+        link.start_reading()
         self._link = link
         self._id = next(link.ids)
         self.inbox = link.inboxes[self._id] = SimpleQueue()
@@ -145,6 +166,7 @@ def current() -> Link:
         if _current is None or not _current.is_open:
             connection, is_private = nodes.connect()
             _current = Link(Channel(connection), is_private=is_private)
+            _current.start_reading()
         return _current
 
 

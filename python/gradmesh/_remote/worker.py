@@ -70,7 +70,7 @@ class Worker:
 
     def serve(self) -> None:
         while True:
-            self._order, values = self._link.orders.get()
+            self._order, values = self._link.next_order()
             match self._order["type"]:
                 case "load":
                     self._answer(self._load, values[0])
