@@ -107,7 +107,8 @@ def describe_error(error: BaseException, source: str | None) -> Failure:
     if isinstance(error, AbortedError):
         return {"kind": "aborted", "message": "the replica's computation was interrupted"}
     if isinstance(error, PeerLostError):
-        return {"kind": "lost", "message": "another trainer of the replica was lost at a point from which this one cannot continue"}
+        message = str(error) or "another trainer of the replica was lost at a point from which this one cannot continue"
+        return {"kind": "lost", "message": message}
     report = traceback.TracebackException.from_exception(error)
     # The engine's own frames lead to the model's code. They are of interest only if there is no other.
     prefix = f"{source}{os.sep}"

@@ -113,6 +113,57 @@ def test_a_counter_is_right_if_a_failure_interrupts_its_exchange(tmp_path, name)
     assert_as_plain(tmp_path, script, run)
 
 
+def losing_a_mean(script, folder, trainers, steps_before):
+    with LocalJob(script, trainers, cwd=folder) as job:
+        job.run(steps_before).interrupts_sums = True
+        job.run(1).interrupts_sums = False
+        job.finish()
+
+
+def rate_from(value):
+    return script_with(step_end=f"optimizer.param_groups[0]['lr'] = 0.1 / (1 + job.mean({value}.square().mean().item()))")
+
+
+@pytest.mark.parametrize(("value", "trainers"), [("model[0].weight", 2), ("out", 1)])
+def test_an_interrupted_mean_is_survived_if_no_other_value_is_needed(tmp_path, value, trainers):
+    script = rate_from(value)
+    assert_as_plain(tmp_path, script, lambda folder: losing_a_mean(script, folder, trainers, 2))
+
+
+@pytest.mark.parametrize("steps_before", [0, 2])
+def test_a_trainer_gives_up_its_state_if_a_mean_lacks_the_value_of_another(tmp_path, steps_before):
+    with pytest.raises(ScriptError, match=r"^a trainer was lost during job\.mean"):
+        losing_a_mean(rate_from("out"), tmp_path, 2, steps_before)
+
+
+LARGE_COUNTER = dict(setup="import numpy\ncounts = numpy.zeros(10**7)", steps=", micro_batch_size=4")
+
+
+def test_trials_leave_no_count_in_a_large_array(tmp_path):
+    script = script_with(**LARGE_COUNTER, inner="counts[7] += len(x)", at_end="int(counts[7])")
+    assert assert_as_plain(tmp_path, script, through(Schedule(1), script)) == []
+    # Plain Python runs the same trials.
+    assert torch.load(tmp_path / "job/result.pt")[0][1] == [90]
+
+
+def test_a_trial_that_changes_a_large_array_in_another_way_stops_the_job():
+    script = script_with(**LARGE_COUNTER, inner="numpy.add.at(counts, y.numpy(), 1)")
+    with LocalJob(script) as job, pytest.raises(ScriptError, match=r"has changed the array 'counts'.*pass --accept-differences$"):
+        job.finish()
+
+
+def test_large_data_is_not_copied_for_a_trial(tmp_path):
+    setup = """\
+import numpy, tempfile, tracemalloc
+table = numpy.ones(10**7)
+mapped = numpy.asarray(numpy.memmap(tempfile.TemporaryFile(), mode="w+", shape=2**31))
+tracemalloc.start()"""
+    inner = "loss = loss * float(table[y.numpy()].mean() + mapped[y.numpy()].mean())"
+    script = script_with(setup=setup, inner=inner, steps=", micro_batch_size=4", at_end="tracemalloc.get_traced_memory()[1] < table.nbytes")
+    assert assert_as_plain(tmp_path, script, through(Schedule(1), script)) == []
+    assert torch.load(tmp_path / "job/result.pt")[0][1] == [True]
+
+
 IN_TURNS = {
     "in-batch negatives": dict(inner="loss = loss + F.cross_entropy(out @ out.T, torch.arange(len(x)))"),
     "batch normalization": dict(layer="nn.BatchNorm1d(6)", **COUNTERS["mean of batches"]),

@@ -21,6 +21,7 @@ from ...data.generators import is_generator, set_state, state_of
 from ...introspection import Walk, is_numpy_array, refill, storage_address
 from ...step.noise import ConstantNoise
 from ...user_code import has_user_class, is_user_file, user_frames
+from .large_arrays import LargeArrays
 from .replay import Replay, can_replay, replay_of
 
 _MAX_DEPTH = 6
@@ -46,7 +47,9 @@ def restoring_counters(noise: ConstantNoise) -> Iterator[Snapshot]:
 
     It looks only at the script's own functions and classes, because the state of a library may have to move on.
     """
-    snapshot = Snapshot(user_frames())
+    frames = user_frames()
+    snapshot = Snapshot(frames)
+    large_arrays = LargeArrays(snapshot.uncopied, frames)
     for address in noise.saved_addresses:
         snapshot.save_tensors_at(address)
 
@@ -59,6 +62,7 @@ def restoring_counters(noise: ConstantNoise) -> Iterator[Snapshot]:
     yield snapshot
     noise.before_write = None
     snapshot.restore()
+    large_arrays.restore()
 
 
 def read_tallies() -> dict[str, float]:
@@ -81,12 +85,14 @@ class Snapshot:
         numbers: The plain numbers among them, by their paths, except for readings of a clock.
         advanced: After `restore`: the paths of the iterators that have given values.
         drawn: The same for random generators.
+        uncopied: Until `restore`: the NumPy arrays that are too large to be copied in any case, with their paths.
     """
 
     def __init__(self, frames: list[FrameType]) -> None:
         self.numbers: dict[str, float] = {}
         self.advanced: list[str] = []
         self.drawn: list[str] = []
+        self.uncopied: list[tuple[str, Any]] = []
         self._undo: list[Callable[[], object]] = []
         self._walk = Walk(_MAX_DEPTH, skipped=[torch.default_generator, vars(builtins)])
         self._replays: dict[int, Replay] = {}
@@ -110,6 +116,7 @@ class Snapshot:
         self._undo.clear()
         self._unwritten.clear()
         self._tallies.clear()
+        self.uncopied.clear()
 
     def tallies(self) -> dict[str, float]:
         """Returns what could count the script's passes, by its path: the finite numbers, also in tensors, and the lengths of lists."""
@@ -179,7 +186,7 @@ class Snapshot:
             if value.numel() == 1 and not (value.is_complex() or value.is_meta):
                 self._tallies[path] = value.detach()
         elif is_numpy_array(value):
-            self._add_numpy_array(value)
+            self._add_numpy_array(path, value)
         elif is_generator(value):
             self._undo.append(partial(self._restore_generator, path, value, state_of(value)))
         elif type(value) in (list, deque):
@@ -257,9 +264,13 @@ class Snapshot:
         if address != 0:
             self._unwritten.setdefault(address, []).append(tensor)
 
-    def _add_numpy_array(self, array: Any) -> None:
-        if array.flags.writeable and (array.size <= _MAX_VALUES or self._reserve(array.nbytes)):
+    def _add_numpy_array(self, path: str, array: Any) -> None:
+        if not array.flags.writeable:
+            return
+        if array.size <= _MAX_VALUES or self._reserve(array.nbytes):
             self._undo.append(partial(array.__setitem__, ..., array.copy()))
+        else:
+            self.uncopied.append((path, array))
 
     def _may_copy(self, items: int) -> bool:
         return items <= _MAX_NESTED_ENTRIES or (items <= _MAX_ITEMS and self._reserve(items * _BYTES_PER_ITEM))

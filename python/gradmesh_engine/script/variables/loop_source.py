@@ -24,6 +24,7 @@ class LoopSource:
         mentioned: The names of all variables in that code.
         assigned: The variables, attributes and keys that it assigns or whose items it assigns, by their last names.
         temporary: The variables that each pass assigns before it reads them.
+        written: The last names of the values that it changes in place, by assigning their items or with an operator such as `+=`.
     """
 
     def __init__(self, frame: FrameType) -> None:
@@ -33,6 +34,7 @@ class LoopSource:
         stored = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
         self.temporary = stored - live_names(frame.f_code, frame.f_lasti, is_after=True)
         self.mentioned: set[str] = set()
+        self.written: set[Any] = set()
         self.assigned: dict[Any, Kind] = dict.fromkeys(stored, "replaced")
         variables = {**frame.f_globals, **frame.f_locals}
         self.reads_clock = False
@@ -52,7 +54,10 @@ class LoopSource:
     def _note(self, node: ast.AST) -> None:
         if isinstance(node, ast.Call):
             self.reads_clock |= _last_name(node.func) in _CLOCKS
+        elif isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store):
+            self.written.add(_last_name(node))
         elif isinstance(node, ast.AugAssign):
+            self.written.add(_last_name(node.target))
             self._assign(node.target, "added" if isinstance(node.op, ast.Add | ast.Sub) else "dependent")
         elif isinstance(node, ast.Assign):
             for target in (each for whole in node.targets for each in getattr(whole, "elts", [whole])):
