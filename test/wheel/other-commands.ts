@@ -22,7 +22,7 @@ with gradmesh.connect() as mesh:
     print("task", task, "gave", mesh.tasks.result(task))
 `
 
-const COUNTER = blocksOf('README.md').find(({ language }) => language === 'ts')!.code
+const COUNTER = blocksOf('docs/actors/deploying.md').find(({ language }) => language === 'ts')!.code
 
 /** A row is `high` if its first column is at least 10. */
 const TABLE = `a,b,label\n${Array.from({ length: 200 }, (_, i) => `${i % 20},${i % 7},${i % 20 >= 10 ? 'high' : 'low'}\n`).join('')}`

@@ -19,7 +19,8 @@ t.test("the README's command for a fresh clone trains", async t => {
   t.equal(globSync('{model.onnx,metrics.jsonl}', { cwd: out }).length, 2, 'the demo leaves a model and its metrics')
 })
 
-const commandsWith = (start: string) => commandsOf(blocksOf('README.md').find(({ code }) => code.startsWith(start))!)
+const DEPLOYING = 'docs/actors/deploying.md'
+const commandsWith = (start: string, page = 'README.md') => commandsOf(blocksOf(page).find(({ code }) => code.startsWith(start))!)
 
 async function run(cluster: Cluster, line: string, ...more: string[]): Promise<string> {
   const { child, output } = cluster.command([...line.split(' ').slice(1), ...more], {}, ['env', '-C', cluster.folder])
@@ -28,12 +29,12 @@ async function run(cluster: Cluster, line: string, ...more: string[]): Promise<s
   return output()
 }
 
-t.test("the README's actor keeps its count when its node dies", async t => {
+t.test("the manual's deployed actor keeps its count when its node dies", async t => {
   const cluster = await Cluster.create(t)
   const nodes = [await cluster.join('a'), await cluster.join('b'), await cluster.join('c')]
   await cluster.members(3)
-  writeFileSync(join(cluster.folder, 'counter.ts'), blocksOf('README.md').find(({ language }) => language === 'ts')!.code)
-  const [deploy, call] = commandsWith('mesh deploy')
+  writeFileSync(join(cluster.folder, 'counter.ts'), blocksOf(DEPLOYING).find(({ language }) => language === 'ts')!.code)
+  const [deploy, call] = commandsWith('mesh deploy', DEPLOYING)
   await run(cluster, deploy, '--node', './a')
   t.match(await run(cluster, call, '--node', './b'), /^2$/m)
   const { node: owner } = (await nodes[0].client.actors.actors()).find(({ address }) => address === 'counter/a')!

@@ -1,6 +1,7 @@
 // starts processes
 // Functions and classes in Python, on hosts that share no disk.
 import t from 'tap'
+import { blocksOf } from '../../docs/markdown.ts'
 import { type Host, Network, networkUnavailable, startNode } from '../../hosts/index.ts'
 import { until } from '../../processes/cluster.ts'
 import { findPython } from '../support/programs.ts'
@@ -46,6 +47,11 @@ t.test('actors in Python', { skip, timeout: 400_000 }, async t => {
   const second = await startNode(b, flags(b), { invitedBy: home })
   const isKnown = async (peer: string) => (await home.client.status()).members.some(member => member.peer === peer && member.python)
   await until('a to know b', () => isKnown(second.peer))
+
+  await t.test("the README's function is mapped", async t => {
+    a.write({ 'squares.py': blocksOf('README.md').find(({ code }) => code.startsWith('# squares.py'))!.code })
+    t.equal((await a.run('python squares.py', { env })).text, `${(999 * 1000 * 1999) / 6}\n`)
+  })
 
   for (const file of ['test_functions.py', 'test_classes.py']) {
     await t.test(file, async t => {
