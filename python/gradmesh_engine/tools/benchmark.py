@@ -111,7 +111,7 @@ def _main(builder: str, batch: int, warm_up: int, steps: int, ranks: int | None 
         return
     # The store of torchrun would listen on all networks.
     with tempfile.TemporaryDirectory() as folder:
-        torch.multiprocessing.spawn(_time_rank, (f"file://{folder}/store?world_size={ranks}", builder, batch, warm_up, steps), ranks)  # type: ignore[attr-defined]
+        torch.multiprocessing.spawn(_time_rank, (f"file://{folder}/store?world_size={ranks}", builder, batch, warm_up, steps), ranks)  # type: ignore[attr-defined,no-untyped-call]
 
 
 if __name__ == "__main__":
