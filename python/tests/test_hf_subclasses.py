@@ -77,6 +77,12 @@ def test_grpo_keeps_its_groups_whole():
         assert job.warnings == []
 
 
+def test_grpo_takes_turns_if_it_normalizes_the_rewards_of_a_whole_step():
+    expected = reinforce(GRPOTrainer, scale_rewards="batch")
+    assert distance(expected, reinforce(GRPOTrainer)) > 1e-3
+    assert_same(train(lambda: reinforce(adapted(GRPOTrainer), scale_rewards="batch"), 2)[0], expected)
+
+
 def test_grpo_trains_on_the_same_completions_for_several_iterations():
     options = {"num_iterations": 2, "loss_type": "grpo", "epsilon": 0.01}
     assert_same(train(lambda: reinforce(adapted(GRPOTrainer), **options), 2)[0], reinforce(GRPOTrainer, **options))

@@ -7,7 +7,7 @@ from typing import Any
 from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat import trl
 from gradmesh_engine.compat.patching import replaced
-from gradmesh_engine.interface import Step, StepLayout, StepLogs, UsageError, is_on_trainer, logger
+from gradmesh_engine.interface import Step, StepLayout, StepLogs, UsageError, is_on_trainer, logger, report_difference
 
 from .._adapters.common import can_travel
 from ._generation_logs import join_measures, measures_of
@@ -43,10 +43,8 @@ class Generation:
     def building_loader(self, ranks: int | None) -> Iterator[StepLayout]:
         """TRL's loader would repeat each generation batch for each of its slices."""
         trainer, arguments = self._trainer, self._trainer.args
-        aggregation = getattr(arguments, "multi_objective_aggregation", None)
-        spans_groups = getattr(arguments, "scale_rewards", None) == "batch" or aggregation == "normalize_then_sum"
-        if is_on_trainer() and (spans_groups or getattr(arguments, "normalize_advantages", False)):
-            logger.warning("the rewards are normalized over one trainer's part of a step, and not over the whole step")
+        if is_on_trainer() and (ranks or 1) > 1 and _normalizes_whole_step(arguments):
+            report_difference("the rewards would be normalized over each rank's batch, and not over the whole step; pass --ranks 1")
         size = arguments.generation_batch_size if self._has_groups else arguments.per_device_train_batch_size * self._accumulation
         compat.set_loader_batch_size(trainer, size)
         whole = size * (ranks or 1)
@@ -56,6 +54,8 @@ class Generation:
 
     def compute_step(self, step: Step, batches: Iterable[Any], compute: Callable[[Any], object], shares_metrics: bool) -> Work:
         """Lets `compute` run on each slice of this trainer's micro-batches. Returns what is left to add to the Trainer's logs."""
+        if self._trainer.job.ranks is None and _normalizes_whole_step(self._trainer.args):
+            self._trainer.job.runner.keep_whole("the rewards are normalized over the whole step")
         if not shares_metrics:
             for batch in batches:
                 self._compute(step, batch, compute)
@@ -123,6 +123,11 @@ class Generation:
         # These trainers log the state's count of tokens, which also covers a training that the script has resumed.
         uncounted = trainer.state.num_input_tokens_seen + tokens - trl.collected_metrics(trainer)["tokens"]
         return Work(tokens=tokens, metrics=[{"lists": lists, "tokens": uncounted}])
+
+
+def _normalizes_whole_step(arguments: Any) -> bool:
+    settings = {"scale_rewards": "batch", "multi_objective_aggregation": "normalize_then_sum", "normalize_advantages": True}
+    return any(getattr(arguments, name, None) == value for name, value in settings.items())
 
 
 def _has_groups(trainer: Any) -> bool:
