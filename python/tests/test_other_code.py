@@ -99,8 +99,8 @@ def machines(tmp_path, monkeypatch):
 
         def original_first(trainers):
             """On a mesh, the others wait for the original's start."""
-            is_starting = trainers[0].machine == folders[0] and not hasattr(trainers[0], "description") and len(trainers[0].replica) == 1
-            return next_sender(trainers[:1] if is_starting else trainers)
+            starting = [trainer for trainer in trainers if trainer.replica[0].machine == folders[0] and not hasattr(trainer, "description")]
+            return next_sender(starting or trainers)
 
         monkeypatch.setattr(Trainer, "_fork", fork_on_machine)
         monkeypatch.setattr(local_job, "_next_sender", original_first)
