@@ -1,7 +1,7 @@
 """The models that `mesh doctor --gpu` times with PyTorch. It copies this file, which therefore imports nothing of this package.
 
 As a script, it trains one of them and prints the speed. Its arguments are the function that builds the model, the samples of each process
-in a step, the steps to warm up with, and all steps. It uses DistributedDataParallel under `mesh run`, or with a number of ranks after those.
+in a step, the steps to warm up with, and all steps. It uses DistributedDataParallel under `mesh run`, or if a number of ranks follows.
 """
 
 import itertools

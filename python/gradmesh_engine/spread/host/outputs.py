@@ -10,7 +10,7 @@ import torch
 from ...compat.torch_calls import unobserved
 from ...compat.torch_tensors import has_hooks
 from ..checks.part import Part
-from ..checks.rows import Join, join_output, keeping_order
+from ..checks.rows import join_output, keeping_order
 from ..copies.pickling import is_subclass, plain
 from ..doubts import Doubt
 from .accumulation import Accumulation
