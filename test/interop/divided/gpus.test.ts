@@ -108,6 +108,6 @@ t.test('mesh doctor --gpu times a step on one card, under the command and under 
     standing: 'ok',
     message:
       /^a step of ResNet-18 with 4 samples takes [\d.]+ ms on one GPU; on 2 GPUs, [\d.]+ ms under mesh python and [\d.]+ ms under DDP$/,
-    details: [/^divided 4 of 4 calls/, /through nccl$/]
+    details: [/^divided 4 of 4 calls/, /through emulated_nccl$/]
   })
 })
