@@ -26,7 +26,6 @@ async function verify(...args: string[]) {
 const MISTAKES = {
   average: { step: 12, object: 'the file average.pt', cause: /starts `average` anew/ },
   main_only: { step: 3, object: /scheduler/, cause: /only the main trainer changes it/ },
-  negatives: { step: 1, object: 'the gradient', cause: /in-batch negatives/ },
   history: { step: 12, object: 'the file epochs.pkl', cause: /opens the file anew/ },
   clipper: { step: 6, object: /optimizer\.state/, cause: /state_dict\(\)/ }
 }
@@ -47,6 +46,13 @@ for (const name of ['warmup', 'running_loss', 'accuracy', 'annealing', 'best']) 
     t.match(result, { code: 0, isClean: true, output: /the runs agree in 12 steps/ }, result.output)
   })
 }
+
+t.test('negatives.py passes with job.all_gather, and without it because the trainers take turns', { skip }, async t => {
+  for (const args of [[], ['--', 'wrong']]) {
+    const result = await verify('negatives.py', ...args)
+    t.match(result, { code: 0, isClean: true, output: /the runs agree in 12 steps/ }, result.output)
+  }
+})
 
 t.test('a port is compared with its original', { skip }, async t => {
   const args = ['warmup.py', '--original', 'warmup_original.py']
