@@ -54,7 +54,7 @@ export interface AnyJobStatus {
   samplesPerSecond?: number
   /** The device time that the job has used, summed over its devices. */
   deviceSeconds: number
-  /** For how long the job has held any devices, which leaves out its waits in the queue. Releases up to 0.9.0 do not record it. */
+  /** For how long the job has held any devices, which leaves out its waits in the queue. A stored job may lack it. */
   runSeconds?: number
   /** What the job uses on its nodes, which measure it every few seconds. It is absent unless the job has workers. */
   resources?: JobResources

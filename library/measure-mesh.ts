@@ -1,6 +1,6 @@
 /** Measures what the cost model needs to know about a mesh: its slowest link, and how long a step of a job takes on its devices. */
 
-import { GradmeshError, InvalidParametersError, invariant } from '../common/index.ts'
+import { GradmeshError, invariant } from '../common/index.ts'
 import { bitRate, count, milliseconds } from '../common/text/index.ts'
 import { deviceCount } from '../experiments/mesh-devices.ts'
 import { releaseJob } from '../experiments/release-job.ts'
@@ -147,8 +147,7 @@ export async function timeSteps(service: NodeService, spec: JobSpec, options: Me
     times.set(event.trainer, [...(times.get(event.trainer) ?? []), event.computeMs + (event.dataWaitMs ?? 0) + (event.updateMs ?? 0)])
   })
   if (times.size === 0) throw new GradmeshError(`job ${job}, which times the model, has reported no step`)
-  if (parameters === undefined) throw new InvalidParametersError("the node did not report the model's size; restart it with this release")
-  invariant(data !== undefined, 'the submission of a training job describes its data')
+  invariant(data !== undefined && parameters !== undefined, 'the submission of a training job describes its data and its model')
   const trainers = new Map([...Map.groupBy(members, member => member.peer)].map(([peer, own]) => [peer, own.length]))
   const medians = [...times.values()].map(own => Math.max(1e-3, own.sort((a, b) => a - b)[own.length >> 1] as number))
   const [fastest, slowest] = [Math.min(...medians), Math.max(...medians)]

@@ -19,7 +19,7 @@ export async function saveScriptOutput(
 ): Promise<number> {
   const begun = new Set<string>()
   try {
-    for await (const piece of service.output?.(job, { signal }) ?? []) {
+    for await (const piece of service.output(job, { signal })) {
       if (piece.type === 'warning') {
         warn?.(piece.message)
         continue

@@ -190,7 +190,7 @@ export interface NodeService extends JobService {
   readonly access?: AccessService
   status(options?: CallOptions): Promise<NodeStatus>
   /** Measures each live node's use of CPU, GPUs, memory, disk and network for a second. */
-  resources?(options?: CallOptions): Promise<NodeUse[]>
+  resources(options?: CallOptions): Promise<NodeUse[]>
   /** Tests the links between pairs of members, as `mesh doctor --mesh` does. It fills each link for a moment. */
   measureLinks(options?: MeasureLinksOptions): Promise<LinkReport>
   /** Returns the id of the job that a person means by `name`. Only a node in this process has it. @internal */
@@ -204,8 +204,8 @@ export interface NodeService extends JobService {
    * state. If `live` is false, it ends after the events that have been reported so far.
    */
   follow(id: string, options?: FollowOptions): AsyncIterable<JobEvent>
-  /** Yields all that a job's script has printed so far, one trainer after another. Every node of gradmesh's own has it. */
-  output?(id: string, options?: OutputOptions): AsyncIterable<OutputPiece>
+  /** Yields all that a job's script has printed so far, one trainer after another. */
+  output(id: string, options?: OutputOptions): AsyncIterable<OutputPiece>
   /**
    * Brings one of the job's files to the node, and returns its place if the node is on this machine. The file must not be changed.
    *
@@ -296,7 +296,7 @@ export interface NodeService extends JobService {
    */
   recoverJob(job: string, options: CallOptions & { force: boolean }): Promise<JobRecovery>
   /** Returns where the Python processes of a running job are, including the workers of its loaders. */
-  stacks?(job: string, options?: CallOptions): Promise<JobStacks>
+  stacks(job: string, options?: CallOptions): Promise<JobStacks>
   /**
    * Yields the parts that `mesh backup` writes to its file. They are a backup only if the iteration ends without an error.
    *

@@ -123,8 +123,8 @@ export class ControlClient implements NodeService {
     this.#post(`/members/${encodeURIComponent(member)}/revoke?rollBack=${rollBack}`, { signal })
   recover: NodeService['recover'] = (actor, { force, signal }) =>
     this.#post(`/actors/${encodeURIComponent(actor)}/recover`, { body: { force }, signal })
-  resources: NonNullable<NodeService['resources']> = options => this.#get('/resources', options)
-  stacks: NonNullable<NodeService['stacks']> = (id, options) => this.#post(`${jobPath(id)}/stacks`, options)
+  resources: NodeService['resources'] = options => this.#get('/resources', options)
+  stacks: NodeService['stacks'] = (id, options) => this.#post(`${jobPath(id)}/stacks`, options)
   recoverJob: NodeService['recoverJob'] = (id, { force, signal }) => this.#post(`${jobPath(id)}/recover`, { body: { force }, signal })
 
   async *backup({ results = false, signal }: BackupOptions = {}): AsyncGenerator<BackupItem> {

@@ -13,7 +13,7 @@ export async function* withOmittedLines(
   event: JobEvent,
   { isShown, signal }: { isShown(event: JobEvent): boolean; signal?: AbortSignal | undefined }
 ): AsyncGenerator<JobEvent> {
-  if (event.type !== 'log' || event.printed?.omitted === undefined || service.output === undefined || !isShown(event)) return yield event
+  if (event.type !== 'log' || event.printed?.omitted === undefined || !isShown(event)) return yield event
   const { omitted, ...printed } = event.printed
   const prefix = printed.rank === undefined ? '' : `[rank ${printed.rank}] `
   let rest = ''

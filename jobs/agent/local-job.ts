@@ -197,7 +197,7 @@ export function usageOf({ result, usage }: Pick<LocalJob, 'result' | 'usage'>): 
   return { deviceMs: result?.deviceMs ?? usage?.account.used ?? 0, preempted: result?.preempted ?? usage?.account.preempted ?? 0 }
 }
 
-/** Returns for how long a job has held any devices. The results of releases up to 0.9.0 do not say. */
+/** Returns for how long a job has held any devices. A stored result may not say. */
 export function ranMsOf({ result, usage }: Pick<LocalJob, 'result' | 'usage'>): number | undefined {
   if (result !== undefined) return result.ranMs
   return usage === undefined ? 0 : timeHeld(usage.account, Date.now())

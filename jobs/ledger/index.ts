@@ -19,7 +19,6 @@ export {
   bounds,
   commit,
   committedSamples,
-  committers,
   createLedger,
   type EpochRecord,
   isCommitted,

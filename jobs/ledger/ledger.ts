@@ -172,13 +172,6 @@ export function commit(ledger: Ledger, epoch: number, range: number, trainer: st
   return true
 }
 
-/** Returns every trainer that is known to have committed the range. */
-export function committers(ledger: Ledger, epoch: number, range: number): string[] {
-  const record = ledger.epochs[epoch]
-  if (record === undefined || record.committer[range] === 0) return []
-  return [record.committer[range] - 1, ...(record.extra.get(range) ?? [])].map(i => ledger.names[i])
-}
-
 function indexOf(ledger: Ledger, trainer: string): number {
   const known = ledger.indices.get(trainer)
   if (known !== undefined) return known

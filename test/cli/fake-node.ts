@@ -184,6 +184,16 @@ export class FakeNode implements LocalNode {
     this.emit({ type: 'checkpoint', job: id, step: 20, name: '000020' }, { type: 'state', job: id, state: 'stopped' })
   }
 
+  async resources() {
+    return []
+  }
+
+  async stacks() {
+    return { stacks: [], warnings: [] }
+  }
+
+  async *output() {}
+
   async files(id: string): Promise<JobFile[]> {
     this.#known(id)
     return (this.#init.files ?? []).map(({ name, text }) => ({ name, bytes: Buffer.byteLength(text), cid: `cid-${text}` }))

@@ -76,23 +76,14 @@ export function nodeRoutes(): Hono<Env> {
   const managed = async (c: RequestContext) => managedJob(c, await requestedJob(c))
   app.get('/ping', c => c.json({ pid: process.pid, version }))
   app.get('/status', c => sendResult(c, c.var.node.status({ signal: c.var.signal })))
-  app.get('/resources', c => {
-    const resources = c.var.node.resources?.({ signal: c.var.signal })
-    if (resources === undefined) throw new NotFoundError('this node does not measure the use of machines')
-    return sendResult(c, resources)
-  })
+  app.get('/resources', c => sendResult(c, c.var.node.resources({ signal: c.var.signal })))
   app.post('/links', async c => sendResult(c, c.var.node.measureLinks({ ...(await jsonBody(c)), signal: c.var.signal })))
   app.get(`${JOB}/output`, async c => sendLines(c, await started(outputOf(c, await requestedJob(c)))))
   app.post(`${JOB}/stop`, async c => sendResult(c, c.var.node.stop(await managed(c), { caller: c.var.caller, signal: c.var.signal })))
   app.post(`${JOB}/recover`, async c =>
     sendResult(c, c.var.node.recoverJob(await requestedJob(c), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
   )
-  app.post(`${JOB}/stacks`, async c => {
-    const job = await managed(c)
-    const stacks = c.var.node.stacks?.(job, { signal: c.var.signal })
-    if (stacks === undefined) throw new NotFoundError('this node does not read the stacks of jobs')
-    return await sendResult(c, stacks)
-  })
+  app.post(`${JOB}/stacks`, async c => sendResult(c, c.var.node.stacks(await managed(c), { signal: c.var.signal })))
   app.post(`${JOB}/spread`, async c => {
     const job = await managed(c)
     const view = c.var.node.spread?.(job, await jsonBody(c), { signal: c.var.signal })
@@ -152,7 +143,7 @@ async function* outputOf(c: RequestContext, job: string): AsyncGenerator<OutputP
   const range = node === undefined ? undefined : { node, device, from: Number(from), to: Number(to) }
   if (range && ![range.from, range.to].every(position => Number.isSafeInteger(position) && position >= 0))
     throw new InvalidParametersError('the parameters "from" and "to" must be those of an event\'s "printed.omitted"')
-  yield* c.var.node.output?.(job, { signal: c.var.signal, range }) ?? []
+  yield* c.var.node.output(job, { signal: c.var.signal, range })
 }
 
 function parseSince(text: string): [node: string, time: number] {

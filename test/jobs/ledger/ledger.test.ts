@@ -4,7 +4,6 @@ import t from 'tap'
 import { createRng } from '../../../common/index.ts'
 import {
   commit,
-  committers,
   createLedger,
   encodeLedger,
   isComplete,
@@ -21,6 +20,13 @@ t.comment('seed', seed)
 
 const spec = { job: 'j', samples: 47, rangeSize: 5, epochs: 3 }
 const names = ['a', 'b', 'c', 'déjà vu']
+
+/** Returns every trainer that is known to have committed the range. */
+function committers(ledger: Ledger, epoch: number, range: number): string[] {
+  const record = ledger.epochs[epoch]
+  if (record === undefined || record.committer[range] === 0) return []
+  return [record.committer[range] - 1, ...(record.extra.get(range) ?? [])].map(i => ledger.names[i])
+}
 
 const commits = fc.array(fc.record({ epoch: fc.nat(2), range: fc.nat(9), trainer: fc.constantFrom(...names) }), { maxLength: 60 })
 type Commits = { epoch: number; range: number; trainer: string }[]
