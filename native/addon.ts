@@ -32,7 +32,7 @@ interface Core extends Partial<Record<CoreClass, unknown>> {
 }
 
 /** The names that native/src/core gives to the classes that exist only on some systems. */
-type CoreClass = 'Session' | 'Cipher' | 'ShmAllreduce' | 'TcpAllreduce'
+type CoreClass = 'Bridge' | 'Session' | 'Cipher' | 'ShmAllreduce' | 'TcpAllreduce'
 
 export interface MappedArena {
   buffer: ArrayBuffer

@@ -29,7 +29,7 @@ export interface TcpSlice {
 }
 
 /** A message has up to 512 KiB, which is eight times as much as those for which `REKEY_MESSAGES` is meant. */
-const REKEY_PIECES = REKEY_MESSAGES / 8
+export const REKEY_PIECES = REKEY_MESSAGES / 8
 
 /** The form of a connection's messages, on which both ends must agree. */
 export interface ConnectionFormat {
@@ -120,6 +120,9 @@ type OnEnd = (sent: number, problem: string, peer: number, ms: number, waitedMs:
 /** The addon's class, which exists only on Linux and only if the addon has its cipher. */
 const Binding = coreClass<new (arena: object, level: Level, floats: number, onEnd: OnEnd) => Binding>('TcpAllreduce')
 
+/** Node.js has no public API for a socket's file descriptor. It is -1 once the socket has closed. */
+export const descriptorOf = (socket: Socket): number => (socket as unknown as { _handle?: { fd?: number } })._handle?.fd ?? -1
+
 /** Whether {@link createTcpAllreduce} works here. */
 export const tcpAllreduceAvailable: boolean = Binding !== undefined && nativeReport().level !== 'typescript'
 
@@ -155,9 +158,7 @@ export function createTcpAllreduce(array: Float32Array): TcpAllreduce {
     attachRings: (peer, rings, { packs = false } = {}) => native.attachRings(peer, rings, packs),
     attach(peer, role, socket, key, { hasLengths = false, packs = false } = {}) {
       try {
-        // Node.js has no public API for a socket's file descriptor.
-        const descriptor = (socket as unknown as { _handle?: { fd?: number } })._handle?.fd ?? -1
-        native.attach(peer, role === 'send', descriptor, key, REKEY_PIECES, hasLengths, packs)
+        native.attach(peer, role === 'send', descriptorOf(socket), key, REKEY_PIECES, hasLengths, packs)
       } catch (error) {
         throw new GradmeshError(`cannot take over the data connection with rank ${peer}: ${(error as Error).message}`)
       } finally {

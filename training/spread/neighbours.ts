@@ -1,7 +1,7 @@
 /** Connects a trainer to the neighbours that its script has chosen. python/gradmesh_engine/spread/exchange/neighbours.py uses them. */
 import { UnreachableError } from '../../common/index.ts'
 import type { BulkChannel, BulkEndpoint } from '../../mesh/bulk/index.ts'
-import { pythonMessage, Stream } from './stream.ts'
+import { pythonMessage, Stream } from './streams/stream.ts'
 
 /** What the link sends both trainers. One of them is told to dial. */
 export interface NeighbourNote {
@@ -22,7 +22,7 @@ export interface NeighboursInit {
 export class Neighbours {
   readonly #init: NeighboursInit
   /** The edge that each peer may open. */
-  readonly #edges = new Map<string, number>()
+  readonly #edges = new Map<string, { edge: number; dials: boolean }>()
   readonly #streams = new Map<string, Stream>()
   readonly #unreachable = new Set<string>()
   readonly #unsubscribe: () => void
@@ -37,11 +37,11 @@ export class Neighbours {
     // The script asks only if it has given up the previous edge, so a channel that is still open is dropped.
     this.#edges.delete(peer)
     this.#allow()
-    this.#edges.set(peer, edge)
+    this.#edges.set(peer, { edge, dials: dial !== undefined })
     this.#allow()
     if (dial === undefined) return
     endpoint.connect(peer, dial.endpoints).catch(error => {
-      if (this.#edges.get(peer) !== edge || this.#unreachable.has(peer)) return
+      if (this.#edges.get(peer)?.edge !== edge || this.#unreachable.has(peer)) return
       this.#unreachable.add(peer)
       warn(`another trainer cannot reach ${dial.name}, so that one exchanges with the script itself (${error.message.replace(peer, 'it')})`)
     })
@@ -59,13 +59,14 @@ export class Neighbours {
 
   #serve(channel: BulkChannel): void {
     const { peer } = channel
-    const edge = this.#edges.get(peer)
-    if (edge === undefined) return
-    const stream = new Stream(channel, this.#init.socket, pythonMessage({ type: 'Neighbour', edge }))
+    const wanted = this.#edges.get(peer)
+    if (wanted === undefined) return
+    const [{ edge, dials }, { endpoint, socket }] = [wanted, this.#init]
+    const stream = new Stream(channel, { endpoint, dials }, { socket, first: pythonMessage({ type: 'Neighbour', edge }) })
     this.#streams.set(peer, stream)
     void stream.ended.then(() => {
       if (this.#streams.get(peer) === stream) this.#streams.delete(peer)
-      if (this.#edges.get(peer) === edge) this.#edges.delete(peer)
+      if (this.#edges.get(peer) === wanted) this.#edges.delete(peer)
     })
   }
 }

@@ -12,7 +12,7 @@ import { holdDevice } from '../trainer/device-hold.ts'
 import { openEndpoint } from '../trainer/network/endpoint.ts'
 import { type NeighbourNote, Neighbours } from './neighbours.ts'
 import { ownSlotOf, type SpreadRecord, spreadRecord } from './records.ts'
-import { Stream } from './stream.ts'
+import { Stream } from './streams/stream.ts'
 import type { SpreadCalls, SpreadInit } from './worker-actor.ts'
 
 /** Python sends something every second, also while it computes. After this long without that, it is frozen. */
@@ -81,7 +81,7 @@ class Worker {
 
   /** Resolves with the reason for which the connection to the script has ended. */
   async #serve(endpoint: BulkEndpoint, channel: BulkChannel, socket: string): Promise<Error> {
-    const stream = new Stream(channel, socket).withSums(socket)
+    const stream = new Stream(channel, { endpoint, dials: false }, { socket, hasSums: true })
     const neighbours = new Neighbours({ endpoint, link: channel.peer, socket, warn: line => this.#log('warn', [line]) })
     stream.onNote = note => neighbours.take(note as NeighbourNote)
     return await serveUntilSilent(stream).finally(() => neighbours.close())

@@ -35,8 +35,6 @@ interface State {
   wake?: (() => void) | undefined
   /** It is absent while the channel tries a transport. */
   transport?: SettledTransport | 'stream' | undefined
-  /** The peer's latest details. They are empty if it has no end of that link. */
-  received?: { id: number; details: Uint8Array } | undefined
   hasEnded?: boolean
 }
 
@@ -45,6 +43,8 @@ export class ExtraLinks implements ExtraLinkFactory {
   readonly #send: (id: number, details?: Uint8Array) => void
   readonly #state: State = {}
   readonly #events = new EventEmitter()
+  /** The peer's latest details by id. It can be one link ahead of this side. They are empty if it has no end of that link. */
+  readonly #received = new Map<number, Uint8Array>()
   #negotiated: AbortSignal | undefined
 
   /** @param send - must use the encrypted stream, because the details contain keys and tokens */
@@ -60,6 +60,12 @@ export class ExtraLinks implements ExtraLinkFactory {
 
   update(change: State): void {
     Object.assign(this.#state, change)
+    this.#events.emit('change')
+  }
+
+  receive(id: number, details: Uint8Array): void {
+    this.#received.delete(id)
+    if (this.#received.set(id, details).size > 2) this.#received.delete(this.#received.keys().next().value!)
     this.#events.emit('change')
   }
 
@@ -79,8 +85,8 @@ export class ExtraLinks implements ExtraLinkFactory {
       // These details would replace those of a later link.
       signal.throwIfAborted()
       this.#send(id, attempt.details)
-      const theirs = await this.#until(({ received }) => (received?.id === id ? received.details : undefined), signal)
-      if (this.#state.received?.id === id) this.#state.received = undefined
+      const theirs = await this.#until(() => this.#received.get(id), signal)
+      this.#received.delete(id)
       if (theirs.length === 0) throw new UnreachableError(`bulk: ${this.#peer} cannot open another link over ${kind}`)
       const isOutdated = () => transport.isFallback && typeof this.#state.transport === 'object' && !this.#state.transport.isFallback
       return { kind, giveUp, isOutdated, link: await attempt.complete(theirs, signal) }

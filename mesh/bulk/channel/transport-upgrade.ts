@@ -169,7 +169,7 @@ export class TransportUpgrade {
       return
     }
     if (type === FrameType.extraLink) {
-      this.extraLinks.update({ received: { id: value, details: body } })
+      this.extraLinks.receive(value, body)
       return
     }
     if (type === FrameType.retry) {

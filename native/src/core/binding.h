@@ -15,6 +15,7 @@ void exportCipher(Napi::Env env, Napi::Object exports);
 void exportFlush(Napi::Env env, Napi::Object exports);
 /** These are only available on Linux. */
 void exportTcpAllreduce(Napi::Env env, Napi::Object exports);
+void exportBridge(Napi::Env env, Napi::Object exports);
 void exportSession(Napi::Env env, Napi::Object exports);
 
 }  // namespace gradmesh

@@ -26,6 +26,7 @@ static Napi::Object init(Napi::Env env, Napi::Object exports) {
 #if defined(__linux__)
   gradmesh::exportShmAllreduce(env, exports);
   gradmesh::exportTcpAllreduce(env, exports);
+  gradmesh::exportBridge(env, exports);
   gradmesh::exportSession(env, exports);
 #endif
   return exports;

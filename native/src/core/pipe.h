@@ -1,6 +1,6 @@
 #ifndef GRADMESH_CORE_PIPE_H
 #define GRADMESH_CORE_PIPE_H
-// The transports of the native allreduce.
+// The transports of the native allreduce and of a bridge.
 #if defined(__linux__)
 #include <poll.h>
 

@@ -7,9 +7,9 @@
 // One TCP connection is limited by its socket buffer, and by how far a step of the algorithm may run ahead of the next. If any link is
 // long, all ranks therefore divide large slices among several connections. They keep to one, with a warning, if the others cannot be
 // opened.
-import { type Clock, invariant, repeat, UnreachableError } from '../../../common/index.ts'
+import { invariant, repeat, UnreachableError } from '../../../common/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../mesh/bulk/index.ts'
-import type { ShmSlice, TcpAllreduce, TcpSlice } from '../../../native/index.ts'
+import type { ShmSlice, TcpSlice } from '../../../native/index.ts'
 import type { AllreduceSpec } from '../../exchange/strategy.ts'
 import { channelBackend } from '../channels.ts'
 import { bucketCollective, type Collective, type CollectiveBackend, type CollectiveInit, type CollectiveListener } from '../collective.ts'
@@ -24,13 +24,13 @@ import { allToAll } from './all-to-all.ts'
 import { closeRings } from './rings.ts'
 import { describeSharedMemory, joinShmAllreduce, type ShmAllreduceInit, type ShmGroup } from './shared-memory.ts'
 import { joinTcpAllreduce, type TcpAllreduceInit, type TcpGroup } from './tcp.ts'
+import { TrafficWatch, WATCH_INTERVAL_MS } from './traffic-watch.ts'
 
 /**
  * How long to wait before a broken connection is reported as a fault. A connection also ends when the peer starts the next generation or
  * dies, and this rank learns of either within this time.
  */
 const FAULT_GRACE_MS = 3_000
-const WATCH_INTERVAL_MS = 1000
 /** A sum in 16 bits needs connections between all its ranks, each with buffers of its own. */
 const MAX_16_BIT_RANKS = 32
 const TRANSPORT_NAMES = { shm: 'shared memory', rdma: 'RDMA', tcp: 'encrypted data connections' }
@@ -329,44 +329,5 @@ export class NativeBackend implements CollectiveBackend {
       this.#tcp?.rings.get(rank)?.giveUp(error)
       observer.fault(members[rank]!.trainer, error)
     })
-  }
-}
-
-/**
- * The progress deadline of a native TCP allreduce. The sender enforces it, because a receiver cannot tell lost data from a peer that is
- * still computing. The peer's kernel acknowledges data even while the trainer is busy, and closes its window when its buffer is full, so
- * only a broken path leaves retransmissions unanswered. Any acknowledged byte restarts the deadline.
- */
-export class TrafficWatch {
-  /** Whether any connection moved data between the last two samples. */
-  transferring = false
-  readonly #sum: Pick<TcpAllreduce, 'traffic'>
-  readonly #onStall: (rank: number) => void
-  readonly #connections: { bytes: number; stalledMs: number }[]
-  readonly #cancel: () => void
-
-  /** @param onStall - called once per stall with the rank that does not acknowledge */
-  constructor(sum: Pick<TcpAllreduce, 'traffic'>, clock: Clock, onStall: (rank: number) => void) {
-    this.#sum = sum
-    this.#onStall = onStall
-    this.#connections = sum.traffic().map(({ bytes }) => ({ bytes, stalledMs: 0 }))
-    this.#cancel = repeat(clock, WATCH_INTERVAL_MS, () => this.#sample())
-  }
-
-  stop(): void {
-    this.transferring = false
-    this.#cancel()
-  }
-
-  #sample(): void {
-    this.transferring = false
-    for (const [i, { peer, bytes, retransmitting }] of this.#sum.traffic().entries()) {
-      const connection = this.#connections[i]!
-      const moved = bytes !== connection.bytes
-      connection.bytes = bytes
-      connection.stalledMs = retransmitting && !moved ? connection.stalledMs + WATCH_INTERVAL_MS : 0
-      this.transferring ||= moved
-      if (connection.stalledMs === STALL_TIMEOUT_MS) this.#onStall(peer)
-    }
   }
 }

@@ -3,7 +3,7 @@ import { version } from '../../../jobs/version.ts'
 import type { Identity } from '../../../mesh/index.ts'
 import { openEndpoint } from '../../trainer/network/endpoint.ts'
 import type { NeighbourNote } from '../neighbours.ts'
-import { pythonMessage, Stream } from '../stream.ts'
+import { pythonMessage, Stream } from '../streams/stream.ts'
 import type { SpreadTrainer, SpreadView } from '../types.ts'
 import type { Pairing } from './messages.ts'
 
@@ -107,11 +107,14 @@ export class Connections {
   async #serve(trainer: SpreadTrainer): Promise<void> {
     const { endpoint } = await this.#network
     const channel = await endpoint.connect(trainer.trainer, trainer.endpoints)
-    const stream = new Stream(
-      channel,
-      this.#init.socket,
-      pythonMessage({ type: 'Introduction', trainer: trainer.trainer, name: trainer.name, host: trainer.host, release: version })
-    ).withSums(this.#init.socket)
+    const first = pythonMessage({
+      type: 'Introduction',
+      trainer: trainer.trainer,
+      name: trainer.name,
+      host: trainer.host,
+      release: version
+    })
+    const stream = new Stream(channel, { endpoint, dials: true }, { socket: this.#init.socket, first, hasSums: true })
     this.#streams.set(trainer.trainer, stream)
     this.#connected.set(trainer.trainer, trainer)
     this.#init.onJoined(trainer)

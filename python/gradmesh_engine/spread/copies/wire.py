@@ -1,7 +1,7 @@
 """A connection between a script and a trainer, or between two trainers.
 
 A packet is its length in 8 bytes, the length of its frame in 4, the `Frame` as JSON, and then the raw bytes of its blobs and tensors.
-training/spread/stream.ts reads only the first length. A packet of length 0 shows that its sender is alive. Only a trainer unpickles a
+training/spread/streams/ reads at most the first length. A packet of length 0 shows that its sender is alive. Only a trainer unpickles a
 blob. Tensors on a GPU may take a lane instead, all in one transfer, and then do not count in the length.
 """
 
