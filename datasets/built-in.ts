@@ -14,7 +14,7 @@ import { openGaussianMixture } from './synthetic/gaussian-mixture.ts'
 import { SHAPES32_SHAPE, shapeGenerator, shapes32Classes } from './synthetic/shapes32.ts'
 import { withTransforms } from './transforms/dataset.ts'
 import type { BasicDataset, Dataset, OpenOptions } from './types.ts'
-import { type BuiltInParameters, joinUri, type UriParts, withOptions } from './uri.ts'
+import { type BuiltInParameters, joinUri, parseUri, type UriParts, withOptions } from './uri.ts'
 
 interface BuiltInKind {
   /** The bounds of its integer parameters. */
@@ -63,6 +63,11 @@ const builtIn = new Map<string, BuiltInKind>([
 export function isPlainBuiltIn({ prefix, location, options }: UriParts): boolean {
   const kind = prefix === undefined ? builtIn.get(location) : undefined
   return kind !== undefined && hasOnlyParameters(kind, options)
+}
+
+/** Whether a dataset's URI names a path or a URL. */
+export function namesLocations(uri: string): boolean {
+  return !isPlainBuiltIn(parseUri(uri))
 }
 
 /** Opens a dataset whose location, or by mistake whose prefix, is one of the built-in names. */

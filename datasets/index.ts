@@ -21,6 +21,7 @@
 
 export { hannWindow, MIN_POWER, melFilters, RANGE_DB } from './audio/mel.ts'
 export { DEFAULT_INPUT, fromBasic } from './basic-dataset.ts'
+export { namesLocations } from './built-in.ts'
 export { checkTestedData, type DataChange, findDataChange, resplitWarning, withResplit } from './changed-data.ts'
 export { parseContents } from './contents.ts'
 export { SPLIT_OPTIONS } from './described-uri.ts'

@@ -12,6 +12,7 @@
 export { Coordinator, type HeartbeatReply, Node } from './actors.ts'
 export { type AgentInit, NodeAgent } from './agent/agent.ts'
 export { ended } from './agent/completion.ts'
+export { recordForWorkers } from './agent/data-consent.ts'
 export { drainStatus } from './agent/drain-status.ts'
 export { JobService } from './agent/job-service.ts'
 export { IdleWatch } from './agent/leaving/idle.ts'

@@ -37,6 +37,8 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
    * they have uploaded, and cannot submit a kind that lacks this method.
    */
   filesOf?(spec: R['spec']): (string | undefined)[]
+  /** Returns the URI of a job's data, if that names paths or URLs. `launch` gets a `confined` record if the node must not read them. */
+  dataOf?(spec: R['spec']): string | undefined
   /** Set it if jobs can share files, which each node then copies before it starts a worker. `project` must not be among them. */
   sharing?(spec: R['spec']): ShareSpec & { project?: string }
   /** Set it if a job needs whole nodes. Its `trainers` must allow for every number of devices that the layout does. */

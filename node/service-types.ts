@@ -336,6 +336,8 @@ export interface StartNodeOptions extends CallOptions {
   allowPlugins?: boolean
   /** Lets deployed actors out of their sandbox as far as the mesh's policy grants that. `python` and `allowPlugins` imply it. @default false */
   allowGrants?: boolean
+  /** Lets other members' jobs read data anywhere, unless there are `dataRoots`. `python`, `allowPlugins` and `allowGrants` imply it. @default false */
+  allowData?: boolean
   /** Installs the packages that a job's `requirements` name, in virtual environments on top of `python`. @default false */
   allowRequirements?: boolean
   /** The variables of this process that jobs get although they may be secrets. It holds for all nodes of the process. @default none */
@@ -366,7 +368,7 @@ export interface StartNodeOptions extends CallOptions {
   behindNat?: boolean
   /** Labels that jobs can select with `where`. */
   labels?: Record<string, string>
-  /** The folders and URL prefixes that a job's `data` may refer to. @default any location */
+  /** The folders and URL prefixes that a job's `data` may refer to. @default any for this user's jobs; see `allowData` */
   dataRoots?: string[]
   /** The most disk space for cached blocks of remote and shared data, in bytes. @default GRADMESH_CACHE_SIZE, or 10 GB */
   cacheSize?: number

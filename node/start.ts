@@ -19,7 +19,7 @@ import {
 import { InUseError, invariant, type Logger, silentLogger, systemClock } from '../common/index.ts'
 import { moveWithPlaces } from '../files/projects/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
-import { type AgentInit, Environments, featuresOf, IDLE_FEATURE, IdleWatch, NodeAgent, version } from '../jobs/index.ts'
+import { type AgentInit, Environments, featuresOf, IDLE_FEATURE, IdleWatch, NodeAgent, recordForWorkers, version } from '../jobs/index.ts'
 import { withholdVariables } from '../jobs/python/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import { trustedChoices } from '../mesh/bulk/index.ts'
@@ -285,7 +285,8 @@ async function run(
         const warmStart = !isEmbedded && options.warmStart !== false
         // Members can already run any code on a node with Python or plug-ins, and an embedded node has no other members.
         const allowsGrants = Boolean(options.allowGrants || options.python || options.allowPlugins || isEmbedded)
-        const settings = { kinds, environments, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded, warmStart }
+        const allowsData = allowsGrants || Boolean(options.allowData)
+        const settings = { kinds, environments, announce, filePorts: bulkPorts?.files, dataRoots, allowsData, isEmbedded, warmStart }
         const hosting = { fabrics: choices, allowsGrants, launchPython: workers?.launch, stateObstacle: options.stateObstacle }
         prepared = prepare(mesh, state, logger, settings, hosting)
         shared.start(prepared.agent.components)
@@ -384,7 +385,8 @@ function registerPublicActors(
 ): void {
   const node = agent.components
   const describeJob = (job: string): CheckpointedJob => {
-    const record = node.jobs.get(job)!.record as JobRecord
+    const local = node.jobs.get(job)!
+    const record = recordForWorkers(node, local.kind, local.record) as JobRecord
     // Data is shared only while its job runs.
     return { job, spec: record.spec, fingerprint: record.fingerprint, storage: shared.forTrainer({ ...record, spec: {} }) }
   }
@@ -410,7 +412,7 @@ function prepare(
   mesh: Mesh,
   state: State,
   plainLogger: Logger,
-  settings: Pick<AgentInit, 'kinds' | 'environments' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded' | 'warmStart'>,
+  settings: Pick<AgentInit, 'kinds' | 'environments' | 'announce' | 'filePorts' | 'dataRoots' | 'allowsData' | 'isEmbedded' | 'warmStart'>,
   { fabrics, ...hosting }: Pick<StartNodeOptions, 'fabrics'> & Pick<DeploymentsInit, 'allowsGrants' | 'launchPython' | 'stateObstacle'>
 ) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)

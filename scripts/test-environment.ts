@@ -4,7 +4,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 
 /** The runner does not load the code that it tests, so test/cli/reference.test.ts compares this list with the command. */
-export const JOIN_FLAGS = `allow-grants allow-host allow-origin allow-plugins allow-requirements announce behind-nat bulk-ports config
+export const JOIN_FLAGS =
+  `allow-data allow-grants allow-host allow-origin allow-plugins allow-requirements announce behind-nat bulk-ports config
   cpus data-root detach engine-module fabric gpus hand-over http http-host invite key label leave-after-idle listen log-level max-upload mdns new-mesh
   pass-env peer python relay relay-bandwidth relay-connections slurm slurm-job state-dir stop threads tls tls-cert
   tls-key trust-state trusted-network warm-start`.split(/\s+/)

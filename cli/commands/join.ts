@@ -59,6 +59,7 @@ interface JoinFlags extends StartFlags, TlsFlags {
   dataRoot?: string[]
   passEnv?: string[]
   allowGrants?: boolean
+  allowData?: boolean
   engineModule?: string[]
   fabric?: FabricChoice[]
   newMesh?: boolean
@@ -101,7 +102,8 @@ export function joinCommand(context: Context): Command {
     .flag('--relay-connections <n>', 'relay at most n connections at once (default: 256)', integer(1, 100_000))
     .flag('--relay-bandwidth <mbit>', 'relay at most this many Mbit/s in total (default: no limit)', number({ from: 1 }))
     .flag('--label <key=value>', 'label this node, so that jobs can select it with --where; may be repeated', label)
-    .list('--data-root <dir>', 'allow jobs to read data only from this folder or URL prefix; may be repeated (default: anywhere)', text)
+    .list('--data-root <dir>', 'allow jobs to read data only from this folder or URL prefix; may be repeated', text)
+    .option('--allow-data', "without --data-root, let other members' jobs read any file or URL; --python implies it (docs/data/storage.md)")
     .list('--engine-module <file>', 'load an engine that jobs can select with --engine (docs/internals/engines.md); may be repeated', text)
     .flag(
       '--python [path]',
@@ -314,6 +316,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     warmStart: flags.warmStart,
     passEnv: flags.passEnv,
     allowGrants: flags.allowGrants,
+    allowData: flags.allowData,
     trustedNetwork: flags.trustedNetwork,
     peers: flags.peer,
     relay: flags.relay && { connections: flags.relayConnections, bytesPerSecond: flags.relayBandwidth && flags.relayBandwidth * 125_000 },

@@ -1,5 +1,6 @@
 import { moduleUrl, processActor } from '../../actors/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { namesLocations } from '../../datasets/index.ts'
 import { type Environments, type JobKind, parseSpec, type WorkerCalls } from '../../jobs/index.ts'
 import type { SharedData } from '../../training/hosting.ts'
 import { pinnedTo } from '../../training/hosting.ts'
@@ -43,6 +44,7 @@ export function inferenceKind(
     },
     requiredFeatures,
     filesOf: spec => [spec.model, spec.weights, requirementsFile(spec)],
+    dataOf: ({ data }) => (data !== undefined && namesLocations(data) ? data : undefined),
     prepare: (spec, submission) =>
       prepareJob(spec, submission, data.forSubmission(spec, submission), { python, ...environments?.forSubmission }),
     describe: ({ spec, samples, partSize, inputs }) => ({

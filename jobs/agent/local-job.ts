@@ -34,6 +34,8 @@ export interface AgentContext {
   jobs: Map<string, LocalJob>
   /** Whether the node keeps spare Python processes. @default false */
   warmStart?: boolean
+  /** Whether the jobs of other members may read data outside the node's data roots if it has none. @default false */
+  allowsData?: boolean
   /** Aborted when the node begins to shut down. */
   stopping: AbortSignal
   /** Aborted when the node closes. */

@@ -13,6 +13,7 @@ import { holderOf } from '../queue/types.ts'
 import type { VoterReport } from '../records.ts'
 import type { SharedFiles } from '../shared/shared-files.ts'
 import type { FrozenState, WorkerInit } from '../worker.ts'
+import { recordForWorkers } from './data-consent.ts'
 import type { Deliveries } from './deliveries.ts'
 import type { AgentContext, LocalJob, LocalWorker } from './local-job.ts'
 import { eventLoopTicks, unlessStalled, workerProgress } from './worker-progress.ts'
@@ -84,7 +85,7 @@ export class LocalWorkers {
       const init: WorkerInit = { job: kind.records.encode(record), slot, folder, threads, listen, announce: announce?.map(anyPort) }
       if (part !== undefined) init.part = part
       if (found.kind === 'gpu') init.cudaGpus = devices.filter(({ providers }) => providers.includes('cuda')).length
-      const { argument, env: own } = kind.launch?.(record, found, folder) ?? {}
+      const { argument, env: own } = kind.launch?.(recordForWorkers(this.#init, kind, record), found, folder) ?? {}
       // python/gradmesh/_adapters/common.py tells the user how to give each of the job's GPUs a batch.
       const jobGpus = () => this.#init.queue.share(job).slots.filter(({ device }) => device.startsWith('gpu:')).length
       const env = found.kind === 'gpu' ? { ...own, GRADMESH_JOB_GPUS: String(jobGpus()) } : own

@@ -18,6 +18,7 @@ import { changesSince, describeShared } from '../shared/submission.ts'
 import type { Caller } from '../types.ts'
 import { version } from '../version.ts'
 import type { AgentComponents } from './agent.ts'
+import { recordConsent } from './data-consent.ts'
 import { awaitCheck } from './findings.ts'
 import { jobNamed, type LocalJob } from './local-job.ts'
 import { checkConfinedFiles, checkConfinedJob, localCaller } from './owners.ts'
@@ -111,6 +112,7 @@ export async function submitJob(
       throw new InvalidParametersError(`a client's job needs a node to keep it, but ${outdated ?? 'none is running'}`)
     const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, owner: caller.name, voters, requires }
     if (confined) record.confined = true
+    else await recordConsent(folder, kind.dataOf?.(record.spec))
     if (revision !== undefined) record.revision = details.revision = revision
     if (upload !== undefined) record.upload = upload
     if (shared !== undefined) {

@@ -62,7 +62,8 @@ class Nodes:
         bound = host if is_local(context) else configuration.get("spark.driver.bindAddress", host)
         # If the driver listens on loopback only, all executors are on its machine.
         loopback = ["--listen=/ip4/127.0.0.1/tcp/0"] if _is_loopback(bound) else []
-        self._flags = ["--no-mdns", *([] if flag_values(flags, "--listen") else loopback), *flags]
+        # The mesh is private, so all of its jobs are this user's.
+        self._flags = ["--no-mdns", "--allow-data", *([] if flag_values(flags, "--listen") else loopback), *flags]
         self._source = inspect.getsource(_supervisor)
         self._closed = threading.Event()
         self._launching = threading.Lock()

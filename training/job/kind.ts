@@ -1,5 +1,6 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
+import { namesLocations } from '../../datasets/index.ts'
 import { scriptFolders } from '../../files/index.ts'
 import { emptyPlaces, envFlags } from '../../files/projects/index.ts'
 import type { Environments, JobKind } from '../../jobs/index.ts'
@@ -27,6 +28,7 @@ import { loopOf } from '../spec/loop-owner.ts'
 import { splitOf } from '../spec/split.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import { checkStrategy } from './checks.ts'
+import { usesOwnData } from './data.ts'
 import { checkSpec, type JobRecord, jobRecord } from './records.ts'
 import { nextFinding, withCheckedScript } from './script/submission.ts'
 import { withVerdicts } from './speed/with-verdicts.ts'
@@ -117,6 +119,7 @@ export function trainingKind(
         ...plugins
       ]
     },
+    dataOf: spec => (!usesOwnData(spec) && namesLocations(spec.data) ? spec.data : undefined),
     sharing: spec => (spec.scriptArgs === undefined ? {} : spec),
     replicaLayout,
     interpret: withVerdicts,

@@ -2,6 +2,7 @@ import { copyFile, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { moduleUrl, processActor } from '../../../actors/index.ts'
 import { InvalidParametersError } from '../../../common/index.ts'
+import { namesLocations } from '../../../datasets/index.ts'
 import type { JobKind, WorkerCalls } from '../../../jobs/index.ts'
 import { parseSpec } from '../../../jobs/records.ts'
 import type { StartNodeOptions } from '../../../node/service-types.ts'
@@ -45,6 +46,7 @@ export function simulationKind(node: Pick<StartNodeOptions, 'dataRoots' | 'allow
     parseSpec: input => permitted(parseSpec(simulationSpecSchema, input)),
     // The training kind publishes this feature.
     requiredFeatures: ({ run }) => (pluginsOf(run).length > 0 ? [PLUGINS_FEATURE] : []),
+    dataOf: ({ run }) => (namesLocations(run.data) ? run.data : undefined),
     async prepare({ plugins = {}, ...spec }, { folder, signal, addInputs }) {
       const paths = new Map<string, string>()
       const run = withFiles(spec.run, (path, name) => {
@@ -64,10 +66,10 @@ export function simulationKind(node: Pick<StartNodeOptions, 'dataRoots' | 'allow
     },
     // The worker reports no steps, which must not look like a stall.
     describe: ({ spec, inputs }) => ({ epochSize: spec.run.samples, inputs, idles: true }),
-    launch({ spec }) {
+    launch({ spec, confined }) {
       // Another node wrote the record, and may have left the feature out of it.
       permitted(spec)
-      const argument: Partial<SimulationInit> = { dataRoots: node.dataRoots }
+      const argument: Partial<SimulationInit> = { dataRoots: node.dataRoots ?? (confined ? [] : undefined) }
       // The worker loads ONNX Runtime in a thread, which cannot set this variable itself.
       return { argument, env: { ORT_DISABLE_TELEMETRY: process.env['ORT_DISABLE_TELEMETRY'] ?? '1' } }
     }
