@@ -76,7 +76,7 @@ t.test('a secured cluster with one NameNode, whose tokens soon expire', { skip, 
     await t.test(`a token in a ${format} file is encoded as Hadoop encodes it`, async t => {
       const token = await hdfs.command('token', file, format)
       t.equal(parseTokenFile(readFileSync(file), file)[0].urlString, token)
-      setEnv(t, { GRADMESH_WEBHDFS_TOKEN: token })
+      setEnv(t, { GRADMESH_WEBHDFS_TOKEN: `http://${hdfs.property('dfs.namenode.http-address')}=${token}` })
       t.equal(await contentOf(remote(t), web), PATIENTS)
     })
   }

@@ -134,6 +134,34 @@ t.test('token files are read in both formats, and a damaged one is refused', asy
   for (const empty of ['HDTS\0\0\0', 'HDTS\x01\0']) t.same(parseTokenFile(Buffer.from(empty), 'tokens'), [])
 })
 
+t.test('GRADMESH_WEBHDFS_TOKEN goes only to a configured cluster, or to the server that it names', async t => {
+  const received: (string | null)[] = []
+  const [own, other] = await Promise.all(
+    [0, 1].map(() =>
+      serve(t, (_, response, { searchParams }) => {
+        received.push(searchParams.get('delegation'))
+        response.writeHead(404).end(JSON.stringify({ RemoteException: { exception: 'FileNotFoundException', message: 'no such file' } }))
+      })
+    )
+  )
+  const web = (server: { url: string }): string => `${server.url.replace('http', 'webhdfs')}/a`
+  setEnv(t, configure(t, { 'dfs.nameservices': 'lab', 'dfs.namenode.http-address.lab': own.url.replace('http://', '') }))
+  for (const [variable, url, expected] of [
+    ['SECRET', 'hdfs://lab/a', 'SECRET'],
+    ['SECRET', web(other), null],
+    [`${own.url}=SECRET`, web(own), 'SECRET'],
+    [`${own.url}=SECRET`, web(other), null],
+    [`${other.url}=SECRET`, 'hdfs://lab/a', null],
+    [`BARE ${own.url}=SECRET`, 'hdfs://lab/a', 'SECRET']
+  ] as const) {
+    await t.test(`${url} with ${variable}`, async t => {
+      setEnv(t, { GRADMESH_WEBHDFS_TOKEN: variable })
+      await remote(t).stat(url)
+      t.same([...new Set(received.splice(0))], [expected])
+    })
+  }
+})
+
 t.test('a token goes only to the cluster that has issued it, and no message repeats it', async t => {
   const server = await serve(t, (_, response, { searchParams }) => {
     const message = `Cannot decode ${searchParams.get('delegation')}`

@@ -1,4 +1,4 @@
-// Chooses the delegation token for a cluster. Only GRADMESH_WEBHDFS_TOKEN is ever sent to a server that has not issued it.
+// Chooses the delegation token for a cluster. A server that only a job has named never gets another server's token.
 import { lookup } from 'node:dns/promises'
 import { readFile } from 'node:fs/promises'
 import { InvalidParametersError } from '../../../../common/index.ts'
@@ -31,7 +31,7 @@ export class Tokens {
   get advice(): string {
     return this.cluster.isConfigured
       ? `run kinit on each node, or ${FETCH_TOKEN}`
-      : 'for Kerberos, use hdfs:// and set HADOOP_CONF_DIR, and otherwise set HADOOP_USER_NAME or GRADMESH_WEBHDFS_TOKEN on each node'
+      : 'for Kerberos, use hdfs:// and set HADOOP_CONF_DIR, and otherwise set HADOOP_USER_NAME, or GRADMESH_WEBHDFS_TOKEN=http://HOST:PORT=TOKEN, on each node'
   }
 
   /** @throws InvalidParametersError or MalformedError if a token file cannot be read */
@@ -63,7 +63,8 @@ export class Tokens {
   }
 
   private async fromEnvironment(): Promise<Token | undefined> {
-    const { GRADMESH_WEBHDFS_TOKEN: urlString, HADOOP_TOKEN_FILE_LOCATION: files = '' } = process.env
+    const { GRADMESH_WEBHDFS_TOKEN: entries = '', HADOOP_TOKEN_FILE_LOCATION: files = '' } = process.env
+    const urlString = this.chooseFrom(entries)
     if (urlString) return { urlString, advice: 'put a new token in GRADMESH_WEBHDFS_TOKEN on each node' }
     for (const file of files.split(/\s*,\s*/).filter(name => name !== '')) {
       const content = await readFile(file).catch(({ code }) => {
@@ -75,6 +76,17 @@ export class Tokens {
       if (token !== undefined) return { urlString: token.urlString, advice: `get a new one with hdfs fetchdt ${file}` }
     }
     return undefined
+  }
+
+  /** An entry is `ORIGIN=TOKEN` for one NameNode, or a bare token for the clusters in this node's configuration. */
+  private chooseFrom(entries: string): string | undefined {
+    const { nameNodes, isConfigured } = this.cluster
+    const parsed = (entries.match(/\S+/g) ?? []).map(entry => {
+      const [, origin, token = entry] = /^(https?:\/\/[^=/@]+)\/?=(.+)$/i.exec(entry) ?? []
+      return { origin, token }
+    })
+    const named = parsed.find(({ origin }) => origin !== undefined && nameNodes.includes(URL.parse(origin)?.origin ?? ''))
+    return (named ?? parsed.find(({ origin }) => origin === undefined && isConfigured))?.token
   }
 
   /** A token usually names its NameNode by IP address. Anybody can point a name at that address, so only configured names are resolved. */
