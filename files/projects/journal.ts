@@ -86,6 +86,8 @@ export class Journal {
   readonly listed = new Map<string, number>()
   /** What a program's command has named, if its borrowed files were too large to copy. */
   readonly linked = new Map<string, number>()
+  /** The commands of the script that may append to files. Each has its text in place of a path. */
+  readonly commands = new Map<string, number>()
   readonly path: string
   #bytes = 0
 

@@ -38,6 +38,7 @@ export async function findChanges(checkout: Checkout, written: readonly Stored[]
   }
   for (const stored of [...new Set([...differing, ...linked.keys()])].sort((a, b) => (a.entry.path < b.entry.path ? -1 : 1))) {
     const inode = linked.get(stored)
+    if (stored.entry.type === 'file') checkout.noteShellAppend(stored.entry.path, stored.file)
     const entry = { ...(inode === undefined ? withAppendHint(stored, journal, snapshot) : stored.entry), inode }
     // An attached script flushes such a file after each step.
     const isAppendedBySteps = journal.held.get(stored.file) === HELD.appending

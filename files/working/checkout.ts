@@ -21,6 +21,7 @@ import { type Stored, type Version, withDefaultMode } from '../snapshots/stored.
 import { gapOf } from './appended.ts'
 import { Inputs } from './inputs.ts'
 import { LeftOut, type LeftOutInit } from './left-out.ts'
+import { ShellAppends, type ShellCommand } from './shell-appends.ts'
 import { isText } from './written-files.ts'
 
 export interface CheckoutInit extends LeftOutInit {
@@ -28,6 +29,8 @@ export interface CheckoutInit extends LeftOutInit {
   output?: string | undefined
   /** Whether the files of all ranks count, so that what several nodes have appended to one file is joined. */
   joinsAppended?: boolean
+  /** The job's command. With it, what its shells append counts as appended. */
+  command?: ShellCommand
 }
 
 export class Checkout implements Target {
@@ -48,6 +51,7 @@ export class Checkout implements Target {
   mayWriteMaps = false
   readonly #links = new HardLinks()
   readonly #init: CheckoutInit
+  readonly #shellAppends: ShellAppends | undefined
   /** A merge observes all of its paths before its first action, so one search serves them all. */
   #inUse: Promise<Map<string, Use>> | undefined
 
@@ -56,6 +60,7 @@ export class Checkout implements Target {
     this.journal = journal
     this.inputs = new Inputs(journal, init, () => this.snapshot)
     this.leftOut = new LeftOut(init)
+    this.#shellAppends = init.command && new ShellAppends(journal, init.command)
   }
 
   /** Returns where a snapshot's path is on this node. */
@@ -83,6 +88,7 @@ export class Checkout implements Target {
     const entry = this.entryOf(path)
     if (entry === undefined) return { base: known, local: undefined }
     if (entry.type === 'file' && this.discarded.has(path)) return { base: known, local: { ...entry, isDiscarded: true } }
+    if (entry.type === 'file') this.noteShellAppend(path, file)
     const local: Local = { ...statusOf(file, entry, known?.local), appendedAt: this.journal.appended.get(file) }
     const base = isSameContent(local, known?.local) ? known : ((await this.#impliedBase(path, local)) ?? known)
     if (job?.type === local.type) local.defaultMode = this.defaultModeOf(file, job)
@@ -182,6 +188,13 @@ export class Checkout implements Target {
 
   noteMapped(file: string): void {
     if (!this.journal.mapped.has(file)) this.journal.add('mapped', file)
+  }
+
+  /** Notes for a file to which a shell may have appended what the audit hook would have noted. */
+  noteShellAppend(path: string, file: string): void {
+    if (this.journal.appended.has(file) || !this.#shellAppends?.has(file)) return
+    const at = this.bases.get(path)?.local.bytes ?? this.inputs.bytesOf(file)
+    if (at !== undefined) this.journal.add('appended', file, at)
   }
 
   /** Notes where the job's own bytes begin in a file. */

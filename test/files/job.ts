@@ -5,6 +5,7 @@ import { NotFoundError } from '../../common/index.ts'
 import { ScriptResults, WorkingFolder } from '../../files/index.ts'
 import { archiveOfFolder, Journal, listProject, openPrivateFolder } from '../../files/projects/index.ts'
 import { commitObjects } from '../../files/snapshots/objects.ts'
+import type { ShellCommand } from '../../files/working/shell-appends.ts'
 import { objectsOf, snapshotChain } from '../../jobs/records.ts'
 import { writeAtomically } from '../../system/disk/index.ts'
 import { until } from '../processes/cluster.ts'
@@ -47,6 +48,7 @@ export async function submitAgain(root: string, job: string) {
       args = [] as string[],
       isExclusive = false,
       joinsAppended = false,
+      command = undefined as ShellCommand | undefined,
       maxBytes = undefined as number | undefined
     } = {}
   ) => {
@@ -81,7 +83,8 @@ export async function submitAgain(root: string, job: string) {
       args,
       location,
       isExclusive,
-      joinsAppended
+      joinsAppended,
+      command
     })
     /** Appends as a script does. */
     const append = async (path: string, text: string) => {

@@ -29,6 +29,7 @@ Kind = Literal[
     "listed",
     "linked",
     "temporary",
+    "commands",
 ]
 
 

@@ -51,6 +51,8 @@ _SPAWNING_EVENTS = {"os.posix_spawn", "os.exec", "os.system", "subprocess.Popen"
 _EVENTS = frozenset({"open", "os.mkdir", "mmap.__new__", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_SPAWNING_EVENTS})
 # Captures a file to which a shell command sends its output.
 _REDIRECTION = re.compile(r""">\s*(?:"([^"]+)"|'([^']+)'|([^\s;&|()<>]+))""")
+# Matches a command that may append to a file. files/working/shell-appends.ts finds the file.
+_APPENDING = re.compile(r">>.*|\btee\s.*|\S+\.(?:sh|bash)\b", re.DOTALL)
 # A script that opens more files reads its data.
 _MAX_NOTED_READS = 5000
 _counts = threading.local()
@@ -236,6 +238,9 @@ class Writes:
         if re.search(r"\bgit ", text):
             with contextlib.suppress(OSError):
                 self.journal.add("opened", self.folders[0] + ".git")
+        with contextlib.suppress(OSError):
+            for part in _APPENDING.findall(text):
+                self.journal.add("commands", part)
         is_users = caller_of(frame_of_event()) == "user"
         self._programs.prepare([*filter(None, map(_path_of, words))], _path_of(cwd) or os.curdir, is_users)
         for match in _REDIRECTION.finditer(text):

@@ -1,3 +1,4 @@
+import { execFileSync } from 'node:child_process'
 import { appendFileSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
@@ -59,3 +60,42 @@ for (const [start, files] of Object.entries(starts)) {
     )
   })
 }
+
+const SHELL_SCRIPT = `OUT=results
+TABLE="$OUT/table.csv"
+mkdir -p "$OUT"
+# echo >> replaced.txt
+echo "$1" >> out.txt
+echo "$1" >>"$TABLE"
+echo "$1" | tee -a "$OUT/fold-\${FOLD:-0}.txt"
+{ echo "$1"; } >> "$NAMED"
+sh inner.sh "$1"
+echo "$1" > replaced.txt
+`
+
+t.test('the lines that shells on two nodes append all arrive, and a file that they replace has one version', async t => {
+  const job = await submit(t, { 'run.sh': SHELL_SCRIPT, 'inner.sh': 'echo "$1" >> inner.txt', 'out.txt': 'header\n' })
+  const env: NodeJS.ProcessEnv = { PATH: process.env['PATH'], NAMED: 'named.txt' }
+  const command = { words: ['run.sh'], variable: (name: string) => env[name] }
+  const nodes = await Promise.all(['a', 'b'].map(name => job.node(name, { hasOriginal: name === 'a', joinsAppended: true, command })))
+  const written: string[] = []
+  for (let round = 0; round < 3; round++) {
+    for (const [rank, { cwd, working }] of nodes.entries()) {
+      const line = `${round} ${rank}`
+      written.push(line)
+      await job.tick()
+      execFileSync('sh', ['run.sh', line], { cwd, env })
+      // The audit hook notes this for `os.system`.
+      new Journal(working.journal.path).add('commands', '>> system.txt')
+      execFileSync('sh', ['-c', `echo ${line} >> system.txt`], { cwd })
+    }
+    for (const { working } of nodes) await working.save()
+    for (const { working } of nodes) await working.update()
+  }
+  await job.fetch()
+  const sortedLines = (path: string) => readFileSync(join(job.project, path), 'utf8').split('\n').slice(0, -1).sort()
+  t.same(sortedLines('out.txt'), [...written, 'header'])
+  for (const path of ['results/table.csv', 'results/fold-0.txt', 'named.txt', 'inner.txt', 'system.txt'])
+    t.same(sortedLines(path), written, path)
+  t.same(sortedLines('replaced.txt'), written.slice(-1))
+})

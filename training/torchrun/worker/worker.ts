@@ -220,6 +220,7 @@ export class Worker extends Notices {
       store: this,
       isUnwatched: spec.noPython,
       joinsAppended: true,
+      command: { words: [spec.script, ...spec.args], variable: name => this.#project?.env[name] },
       keepsLocalFiles: hasProject(this.#record)
     })
     this.#files = new RankFiles(working, argument.folder, () => this.#nameReads(working))
