@@ -7,11 +7,19 @@ import { hasEarlierBytes } from './appended.ts'
 import type { Checkout } from './checkout.ts'
 import type { Changes } from './written-files.ts'
 
-/** @param deleted - the paths in the project of the given files that the script has deleted */
-export async function discardChanges(checkout: Checkout, { changed }: Changes, deleted: readonly string[]): Promise<void> {
+/**
+ * @param deleted - the paths in the project of the given files that the script has deleted
+ * @param stays - selects the changes that are not undone
+ */
+export async function discardChanges(
+  checkout: Checkout,
+  { changed }: Changes,
+  deleted: readonly string[],
+  stays = ({ entry }: Stored): boolean => isLog(entry.path)
+): Promise<void> {
   const { inputs, leftOut, journal, fileOf } = checkout
   const { working, files } = checkout.snapshot
-  const unsaved = changed.filter(({ entry, file }) => !isLog(entry.path) && !leftOut.reasons.has(file))
+  const unsaved = changed.filter(change => !stays(change) && !leftOut.reasons.has(change.file))
   const missing = [...working.keys()].filter(path => entryOf(fileOf(path)) === undefined)
   const [given, saved] = [new Map<string, Stored | undefined>(), new Map<string, Stored>()]
   for (const path of [...unsaved.map(({ entry }) => entry.path), ...missing, ...deleted.map(own => `project/${own}`)]) {

@@ -147,6 +147,12 @@ export class WorkingFolder {
     }
   }
 
+  /** Undoes what a stopped script has done since the last snapshot, except to some files. */
+  discardAllBut(files: readonly string[]): Promise<void> {
+    const stays = ({ file }: Stored): boolean => files.some(kept => `${kept}/`.startsWith(`${file}/`))
+    return this.#inTurn(async () => discardChanges(this.#checkout, await this.#changes(), this.sideEffects.deletions.reset(), stays))
+  }
+
   /** Makes the script's own names in the project stand for the job's. See aliases.ts. */
   link(pairs: readonly [string, string][], isShared: boolean): Promise<void> {
     const { cwd } = this.#init

@@ -13,7 +13,7 @@ import type { JobSpec } from '../spec/index.ts'
 import type { LoopOwner } from '../spec/loop-owner.ts'
 import type { ModelSizes, Part, ReplicaEngine } from '../spec/parts.ts'
 import type { DeviceExchange } from './device-exchange.ts'
-import type { ScriptTimes } from './pytorch/schema.ts'
+import type { ScriptTimes, Settle } from './pytorch/schema.ts'
 import type { SharedState, SharedStateOptions } from './shared-state.ts'
 
 /** A batch of named tensors. An engine may transfer their buffers to another thread, so a batch is used only once. */
@@ -174,7 +174,7 @@ export interface ScriptControl {
    * Has a script that takes no further step write out its open files. With `unwinds`, its `finally` blocks and exit handlers run.
    * Returns whether the script has ended.
    */
-  settle?(options: { unwinds: boolean }): Promise<boolean>
+  settle?(options: Pick<Settle, 'unwinds' | 'isPause'>): Promise<boolean>
   /** Brings `decisions` up to date with a state that the host has written to the arenas. */
   locate(): Promise<void>
   /** Moves the script's loader to the position of its state, or `ahead` to that of a group which it has yet to join. */

@@ -216,7 +216,7 @@ export class Trainer implements CoordinatedTrainer {
       await this.#generationBegun()
       const last = await this.#betweenEvents(() => this.#stopWithReplica(run))
       // The cleanup of one part's script could wait for the other parts.
-      await this.#stopTimeout.after(async () => this.#ownScriptFiles?.saveOpen(async () => undefined))
+      await this.#stopTimeout.after(async () => this.#ownScriptFiles?.saveOpen(async () => undefined, endsJob))
       return last
     }
     const isTorn = reporter.isScriptTorn
@@ -245,9 +245,11 @@ export class Trainer implements CoordinatedTrainer {
       // The script has taken further steps while its files were saved above.
       await this.saveFiles()
       // A script that has failed, ended or hangs answers no request.
-      const settle = async () =>
-        isTorn || run.finished || (await run.watchdog.isBlocked()) ? undefined : await run.engine.script?.settle?.({ unwinds: endsJob })
-      await this.#ownScriptFiles?.saveOpen(settle)
+      const settle = async (unwinds: boolean) => {
+        if (isTorn || run.finished || (await run.watchdog.isBlocked())) return undefined
+        return await run.engine.script?.settle?.({ unwinds, isPause: !endsJob })
+      }
+      await this.#ownScriptFiles?.saveOpen(settle, endsJob)
       return saved
     })
     return { ...written, samples: (this.#asynchronous ?? run).samples }

@@ -158,6 +158,8 @@ class Settle(Request):
 
     # Whether the script also leaves its loops, so that its `finally` blocks and exit handlers run.
     unwinds: bool
+    # Whether the job continues later, so that what this cleanup writes outside the project must stay private.
+    is_pause: bool = False
 
 
 @dataclass(kw_only=True)

@@ -122,6 +122,8 @@ export interface Describe extends Request {
 export interface Settle extends Request {
   /** Whether the script also leaves its loops, so that its `finally` blocks and exit handlers run. */
   unwinds: boolean
+  /** Whether the job continues later, so that what this cleanup writes outside the project must stay private. */
+  isPause?: boolean
 }
 
 /** Asks a script where its state is in the job, and what it has decided. */

@@ -7,7 +7,7 @@ import type { JobSpec } from '../../spec/spec.ts'
 import { sharedFloats } from '../arenas.ts'
 import type { Batch, EngineArenas, Outcome, ProbeOptions, ProbeReply, ScriptControl, StepOptions, UpdateRule } from '../engine.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from '../pytorch/engine.ts'
-import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, Seek, SentScore, Status } from '../pytorch/schema.ts'
+import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, Seek, SentScore, Settle, Status } from '../pytorch/schema.ts'
 import { placeOf } from '../pytorch/shared-memory.ts'
 import { SharedState } from '../shared-state.ts'
 import { copyInSlices } from '../sliced-work.ts'
@@ -126,8 +126,8 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
     if (hasFailed || this.decisions === undefined || this.stale.has('optimizer')) await this.withState('locate', {})
   }
 
-  async settle({ unwinds }: { unwinds: boolean }): Promise<boolean> {
-    return (await this.call('settle', { unwinds })).hasEnded
+  async settle(options: Pick<Settle, 'unwinds' | 'isPause'>): Promise<boolean> {
+    return (await this.call('settle', options)).hasEnded
   }
 
   async seek(options: Pick<Seek, 'ahead' | 'isMain'>): Promise<void> {

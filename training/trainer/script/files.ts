@@ -15,10 +15,11 @@
  * If the network splits during an asynchronous job, each side has a main trainer. When the sides meet again, the original ignores the other
  * side's snapshots, and its own next snapshot undoes their changes.
  *
- * A script's cleanup does not run in three cases. If the job is preempted or its last node shuts down, its open memory maps and h5py files
- * are saved. If another trainer becomes the main one, up to 64 MB of memory maps are, provided that the trainers take every step together.
- * If a job with a split model stops, its memory maps are. A stop does not raise `KeyboardInterrupt`, because a script that catches one
- * often goes on to write its final results, which would spoil a resume.
+ * If the job is preempted or its last node shuts down, the script's open memory maps and h5py files are saved. Its cleanup runs only if other
+ * binary files are open. Plain Python would not run it in mid-run, so all else that it does to files is undone. The cleanup does not run in
+ * two cases. If another trainer becomes the main one, up to 64 MB of memory maps are saved, provided that the trainers take every step
+ * together. If a job with a split model stops, its memory maps are. A stop does not raise `KeyboardInterrupt`, because a
+ * script that catches one often goes on to write its final results, which would spoil a resume.
  */
 
 import { existsSync } from 'node:fs'
@@ -54,6 +55,8 @@ const SAME_STEP_TIMEOUT_MS = 10_000
 const SAME_STEP_POLL_MS = 2
 /** A stop waits this long for the script's `finally` blocks, threads and exit handlers. */
 const SETTLE_TIMEOUT_MS = 60_000
+/** The same limit for a job that continues later. A preemption waits only a minute for the checkpoint and the files. */
+const PAUSE_TIMEOUT_MS = 20_000
 /** Every vote waits for a copy of the script's memory maps, so larger ones are only named if the main trainer changes. */
 const MAX_HANDED_OVER_BYTES = 64e6
 
@@ -285,25 +288,38 @@ export class ScriptFiles implements ScriptFolders {
   /**
    * Saves the files that a stopped script has open, and names those that would be incomplete.
    *
-   * @param settle - has the script flush them. It returns whether the script has ended, or undefined if it cannot be asked.
+   * @param settle - has the script flush them, or with `unwinds` run its cleanup. It returns whether the script has ended, or undefined if it
+   * cannot be asked.
    */
-  async saveOpen(settle: () => Promise<boolean | undefined>): Promise<void> {
+  async saveOpen(settle: (unwinds: boolean) => Promise<boolean | undefined>, endsJob: boolean): Promise<void> {
     if (!this.#counts) return
     const warn = (line: string) => void this.#init.log('warn', [line])
-    const tooSlow = () => warn(`the script has not finished its cleanup within ${SETTLE_TIMEOUT_MS / 1000} s, and ends with the job`)
+    const timeoutMs = endsJob ? SETTLE_TIMEOUT_MS : PAUSE_TIMEOUT_MS
+    const tooSlow = () => warn(`the script has not finished its cleanup within ${timeoutMs / 1000} s, and ends with its trainer`)
     // A script that has failed has run its exit handlers, and repeats its error here.
-    const hasEnded = await orTimeout(
-      settle().catch(() => undefined),
-      SETTLE_TIMEOUT_MS,
-      tooSlow
-    )
-    const onOpen = (files: string[]) =>
-      warn(
-        `the latest changes to ${named(files.map(this.#shown), MAX_NAMED)} are not saved, because the script was still writing there when it stopped`
+    const ask = (unwinds: boolean) =>
+      orTimeout(
+        settle(unwinds).catch(() => undefined),
+        timeoutMs,
+        tooSlow
       )
+    const hasEnded = await ask(endsJob)
+    let open: string[] = []
     const isLast = hasEnded === true
-    const options = { isSettled: isLast, isLast, isFlushed: hasEnded !== undefined, mappedBytes: Number.POSITIVE_INFINITY, onOpen }
-    await this.#saveAndReplicate(options).catch(this.#warnOfUnsaved)
+    const options = { isSettled: isLast, isLast, isFlushed: hasEnded !== undefined, mappedBytes: Number.POSITIVE_INFINITY }
+    await this.#saveAndReplicate({ ...options, onOpen: files => (open = files) }).catch(this.#warnOfUnsaved)
+    if (open.length > 0 && !endsJob && hasEnded === false) {
+      const unclosed = open
+      const isClosed = await ask(true)
+      if (isClosed) open = unclosed.filter(file => !existsSync(file))
+      await this.#working
+        .discardAllBut(unclosed)
+        .then(() => (isClosed ? this.#saveAndReplicate({ ...options, onOpen: files => open.push(...files) }) : undefined))
+        .catch(this.#warnOfUnsaved)
+    }
+    if (open.length === 0) return
+    const names = named(open.map(this.#shown), MAX_NAMED)
+    warn(`the latest changes to ${names} are not saved, because the script was still writing there when it stopped`)
   }
 
   /** Whether only this node has a file that the script has written before a time. The end of a log does not count. */

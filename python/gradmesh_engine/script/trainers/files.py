@@ -56,6 +56,9 @@ class ScriptFiles:
     def save(self, step: int, waits: bool = False) -> None:
         """Saves the main trainer's files. With `waits`, it returns when the other trainers have them, however large they are."""
 
+    def disown(self) -> None:
+        """Keeps the script's further writes outside its project private."""
+
 
 class WatchedFiles(ScriptFiles):
     def __init__(self, requests: Requests, settings: Settings, journal: str) -> None:
@@ -179,6 +182,9 @@ class WatchedFiles(ScriptFiles):
         if self._leads:
             self._unsaved = set()
             self._ask_to_save(SaveFiles(step=step, waits=waits))
+
+    def disown(self) -> None:
+        self._overlay.open(is_starting=False)
 
     def _own_outside(self, is_first: bool = False) -> None:
         """Lets the script write outside its project from now on."""

@@ -509,6 +509,8 @@ class MeshTrainer(Trainer):
         if isinstance(request, Settle):
             # After its last step, the script may be waiting in a generator that is being closed, which swallows exceptions.
             if request.unwinds and not self._has_taken_last_step:
+                if request.is_pause:
+                    self._files.disown()
                 raise JobStoppedError
             for file in open_hdf5_files():
                 file.flush()
