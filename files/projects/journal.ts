@@ -7,7 +7,7 @@ import { buffer } from 'node:stream/consumers'
 import { quickDigestOf, stampOf } from './status.ts'
 
 /** Of these kinds the latest record counts, and of the others the first. */
-const CHANGING: RecordKind[] = ['given', 'bases', 'modes', 'held', 'saved', 'starting', 'stepping']
+const CHANGING: RecordKind[] = ['given', 'bases', 'modes', 'held', 'saved', 'starting', 'stepping', 'opened']
 /** Each kind is a map of the journal, except for `rebased`. */
 type RecordKind = Exclude<keyof Journal, 'path' | 'add' | 'read'> | 'rebased'
 
@@ -60,7 +60,7 @@ export class Journal {
   readonly outside = new Map<string, number>()
   /** Those of these paths that are at a place which an argument names, and such places if they did not exist at the start. */
   readonly named = new Map<string, number>()
-  /** Files in the project that the script has opened for their content. */
+  /** Files in the project that the script has opened for their content, each with the time at which a process first did. */
   readonly opened = new Map<string, number>()
   /** Files that a library has written as a cache. */
   readonly cached = new Map<string, number>()

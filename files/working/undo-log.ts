@@ -85,7 +85,8 @@ export async function undoAfter(checkout: Checkout, step: number): Promise<strin
     const { was, appended, ...entry } = stored.entry
     const file = fileOf(path)
     const local = entryOf(file)
-    if (was === 'unknown') continue
+    // A file that was open when the script began its steps seems new, and emptying it under a memory map would crash the script.
+    if (was === 'unknown' || (was === 'absent' && journal.held.get(file) && journal.mapped.has(file))) continue
     undone.add(path)
     if (was === 'absent' && !journal.held.get(file)) {
       journal.add('removed', file)
@@ -93,7 +94,8 @@ export async function undoAfter(checkout: Checkout, step: number): Promise<strin
       continue
     }
     if (was === undefined) {
-      const version = { ...stored, entry: { ...entry, path, revision: randomBytes(4).toString('hex') } }
+      // If the script has the file open or mapped, it must be changed in place.
+      const version = { ...stored, entry: { ...entry, path, isInUse: true as const, revision: randomBytes(4).toString('hex') } }
       checkout.mayWriteMaps = true
       await checkout.merge(new Map([[path, version]]), 'job').finally(() => (checkout.mayWriteMaps = false))
       if (appended !== undefined) checkout.noteAppended(file, appended.at)

@@ -1,4 +1,5 @@
 // One `mesh train`, and the events of which scenarios consist. Each event waits until the trainers show that it has taken effect.
+import { globSync } from 'node:fs'
 import type { Command, Host, Result } from '../hosts/index.ts'
 import { until } from '../processes/cluster.ts'
 import { Gate } from './gate.ts'
@@ -62,6 +63,7 @@ export class Job {
   /** Both nodes train a branch, and meet again. */
   async cut({ winner }: { winner: Role }): Promise<void> {
     const [ahead, behind] = [this.#lab[winner], this.#peerOf(winner)]
+    await this.#copiesCheckpoint()
     this.#gate.slowHost = behind
     this.#lab.network.drop(behind)
     await Promise.all([this.#trains(ahead, 'alone'), this.#trains(behind, 'alone')])
@@ -75,6 +77,7 @@ export class Job {
   /** The submitter loses power, and with it the command. It returns after the other has ended an epoch alone. */
   async rebootSubmitter(): Promise<void> {
     const { submitter, other } = this.#lab
+    await this.#copiesCheckpoint()
     submitter.powerOff()
     await this.#commands[0]!.ended
     this.#result = undefined
@@ -105,6 +108,13 @@ export class Job {
 
   #peerOf(role: Role): Host {
     return role === 'other' ? this.#lab.submitter : this.#lab.other
+  }
+
+  /** A job without a checkpoint may fail with its submitter. test/interop/attach/files/lost-saves.test.ts covers that. */
+  async #copiesCheckpoint(): Promise<void> {
+    const [, job] = /job (\w+), results in/.exec(this.log())!
+    const { stateDir } = this.#lab.nodes.get(this.#lab.other)!
+    await this.#until('the copy of a checkpoint', () => globSync(`jobs/${job}/checkpoints/*/*`, { cwd: stateDir }).length >= 2)
   }
 
   async #endEpoch(): Promise<void> {

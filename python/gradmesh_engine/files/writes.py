@@ -11,6 +11,7 @@ import mmap
 import os
 import re
 import threading
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -257,7 +258,7 @@ class Writes:
                 self._read.add(path)
                 real = os.path.realpath(path)
                 if not self.journal.has("rewritten", real):
-                    self.journal.add("opened", real)
+                    self.journal.add("opened", real, 1000 * time.time())
                 if may_be_sought:
                     self._note_sought(real)
 

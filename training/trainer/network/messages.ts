@@ -52,7 +52,9 @@ const contentsSchema = z.object({
   removed: z.array(z.string()),
   isLarge: z.boolean(),
   /** The step after whose code the snapshot was taken, if all trainers take their steps together. */
-  step: z.number().optional()
+  step: z.number().optional(),
+  /** The step of the last checkpoint before it. */
+  checkpoint: z.number().optional()
 })
 const paths = z.array(z.string())
 const filesStatusSchema = z.object({

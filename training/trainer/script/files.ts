@@ -169,7 +169,7 @@ export class ScriptFiles implements ScriptFolders {
       case 'outside':
         return void (await this.#reportOutside())
       case 'lead':
-        return void (await this.#lead(call))
+        return await this.#lead(call)
     }
   }
 
@@ -268,7 +268,9 @@ export class ScriptFiles implements ScriptFolders {
     const missing = this.#announced.flatMap(message => (message.id > id ? message.contents! : []))
     const paths = missing.flatMap(({ changed }) => changed.flatMap(({ path, type }) => (type === 'folder' ? [] : shortPath(path))))
     const [newest] = await this.#init.node.checkpoints()
-    const canReturn = newest === undefined || Number.parseInt(newest, 10) < (missing[0]?.step ?? status.savedStep)
+    // A snapshot from within a step has no step of its own.
+    const { checkpoint = status.savedStep - 1, step = checkpoint + 1 } = missing[0] ?? {}
+    const canReturn = newest === undefined || Number.parseInt(newest, 10) < step
     return { paths: [...new Set([...paths, ...status.saved, ...unsaved])], canReturn }
   }
 
@@ -401,7 +403,7 @@ export class ScriptFiles implements ScriptFolders {
   }
 
   /** Makes this trainer's script the one whose files count, and names what the previous one has taken with it. */
-  async #lead(call: FilesCall): Promise<void> {
+  async #lead(call: FilesCall): Promise<{ refusal: string } | undefined> {
     const { node, log } = this.#init
     this.#isFirstOriginal = false
     await this.#working.journal.read()
@@ -414,6 +416,13 @@ export class ScriptFiles implements ScriptFolders {
     const continued = this.#isInLockstep ? (await this.#working.continueMaps(call.step)).map(this.#shown) : []
     const hasReturned = this.#strategy.synchronous && (this.#status === undefined || this.#status.savedStep > call.step)
     const undone = hasReturned ? await this.#working.undoAfter(call.step) : []
+    // A script that has got no state from a checkpoint or another trainer trains what its own start-up has built.
+    const startsAgain = hasReturned && this.#status === undefined && call.step === 0 && call.stage === 1
+    const other = startsAgain ? await this.#folder.readOtherwise(undone) : []
+    if (other.length > 0) {
+      const cause = `the job has lost its state before its first checkpoint, and cannot start again on ${node.peer}`
+      return { refusal: `${cause}, because ${named(other)} is not as the script first found it; restore that, and submit the job again` }
+    }
     const earlier = this.#status?.checkpoints ?? []
     this.#checkpoints = hasReturned ? [...earlier.filter(step => step < call.step), call.step] : earlier
     this.#counts = true
@@ -427,6 +436,7 @@ export class ScriptFiles implements ScriptFolders {
     if (aliases.length > 0) log('info', [describeAliases(aliases)])
     if (undone.length > 0) await this.#saveUndone(call.step)
     await this.#tellSaved(call.step, undefined, [])
+    return undefined
   }
 
   /** The other trainers' scripts must not find the files of the steps that they are about to repeat. */
@@ -477,7 +487,7 @@ export class ScriptFiles implements ScriptFolders {
   #announcement(difference: Difference | null | undefined, step: number | undefined): SnapshotMessage {
     const { id, archives } = this.#working.snapshot
     const isLarge = archives.at(-1)!.bytes > MAX_AWAITED_BYTES
-    const contents = difference && { ...difference, isLarge, ...(this.#isInLockstep && { step }) }
+    const contents = difference && { ...difference, isLarge, checkpoint: this.#checkpoints.at(-1), ...(this.#isInLockstep && { step }) }
     return { type: 'snapshot', id, isApplied: false, ...(contents && { contents }) }
   }
 

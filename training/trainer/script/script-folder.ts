@@ -70,6 +70,7 @@ export class ScriptFolder {
   #hasNamedReads = false
   #isRefused = false
   #hasSoughtSnapshot = false
+  #startedAt = 0
 
   private constructor(init: ScriptFolderInit) {
     const { record, folder, node } = init
@@ -105,6 +106,7 @@ export class ScriptFolder {
   /** Notes that the script runs from its top. */
   scriptStarts(): void {
     const { snapshot, journal } = this.working
+    this.#startedAt = Date.now()
     this.#found = { files: this.#hasOwnFiles, reads: this.#found.reads || snapshot.below('earlier').size > 0 }
     if (this.isShared) journal.add('starting', this.#device, process.pid)
     else for (const file of journal.held.keys()) journal.add('held', file, 0)
@@ -180,6 +182,22 @@ export class ScriptFolder {
     await this.earlier.publish()
     await node.agree(startUpFinding(stage), startUp)
     return true
+  }
+
+  /**
+   * Returns the files that this script's start-up has not read as the job's first one did.
+   *
+   * @param changed - the paths of a snapshot that the job has changed since its first step
+   */
+  async readOtherwise(changed: readonly string[]): Promise<string[]> {
+    const { node, record } = this.#init
+    const { cwd, project } = this.project
+    const first = node.peer === originalNodeOf(record) ? undefined : await findStartUp(node, 1)
+    const unsent = first?.reads.filter(({ isSent }) => !isSent) ?? []
+    const missing = await readsMissingIn(cwd, await readsMissingIn(project, unsent))
+    const wasRead = (path: string): boolean => (this.working.journal.opened.get(join(cwd, path)) ?? 0) >= this.#startedAt
+    const stale = (this.#found.files ? changed : []).flatMap(path => /^project\/(.+)$/s.exec(path)?.[1] ?? []).filter(wasRead)
+    return [...new Set([...missing.map(({ path }) => path), ...stale])]
   }
 
   /** Sends the earlier results that the original has read since its start with the next snapshot. A later main trainer may need them. */

@@ -139,7 +139,8 @@ class WatchedFiles(ScriptFiles):
         # Of a split model, only the first part's files count.
         leads = is_main and self._part == 0
         if leads and not self._leads:
-            self._call("lead", step)
+            if reply := self._call("lead", step):
+                raise UsageError(reply["refusal"])
             self._own_outside()
             self._writes.forget()
             self._unsaved = set()

@@ -53,7 +53,7 @@ function filesIn(host: Host, folder: string) {
   })
 }
 
-t.test('a job whose large save is lost returns to a checkpoint, and ends with the files of plain Python', options, async t => {
+t.test('a job whose large save is lost returns to a checkpoint, and ends with the files of plain Python', { ...options }, async t => {
   const network = new Network(t, { python })
   const [a, b] = ['a', 'b'].map(name => network.addHost(name))
   const [, other] = await startMesh([a, b], ['--python'])
@@ -94,7 +94,7 @@ for epoch in job.epochs(2):
         print("saved epoch", epoch, flush=True)
 `
 
-t.test("a job that loses its last epoch's save writes that again", options, async t => {
+t.test("a job that loses its last epoch's save writes that again", { ...options }, async t => {
   const network = new Network(t, { python })
   const [a, b] = ['a', 'b'].map(name => network.addHost(name))
   const [, other] = await startMesh([a, b], ['--python'])
@@ -112,4 +112,55 @@ t.test("a job that loses its last epoch's save writes that again", options, asyn
   t.match(await other.client.job(job), { state: 'done' }, log)
   await b.output(`mesh fetch ${job} --out run`)
   t.same(filesIn(b, 'run/project-files'), filesIn(a, 'plain'), log)
+})
+
+t.test('a job that loses a save from before its checkpoints fails, and names the file', { ...options }, async t => {
+  const network = new Network(t, { python })
+  // A checkpoint does not wait for a file for which no other machine has room.
+  const [a, b] = [network.addHost('a'), network.addHost('b', { diskMegabytes: 200 })]
+  const [, other] = await startMesh([a, b], ['--python'])
+  a.write({ 'project/train.py': SCRIPT.replace('40_000_000', '220_000_000') })
+
+  await a.output('touch /tmp/hold-4')
+  const command = a.start('mesh train train.py --trainers 2 --out run', { cwd: 'project' })
+  const [, job] = await command.waitFor(/job (\w+), results in/)
+  await command.waitFor(/holding in epoch 4/)
+  await until('the copy of a checkpoint', () => globSync(`jobs/${job}/checkpoints/00000012/*`, { cwd: other.stateDir }).length >= 2)
+  a.powerOff()
+
+  await until('the end of the job', async () => (await other.client.job(job)).finished !== undefined, 240_000)
+  const message = /lost with its last save of .*out\/best\.pt.*no checkpoint from before/
+  t.match(await other.client.job(job), { state: 'failed', message }, (await b.run(`mesh logs ${job}`)).text)
+})
+
+const CONTINUES = `import os, pathlib, time, torch, gradmesh
+total = pathlib.Path("total.txt")
+model = torch.nn.Linear(4, 1)
+torch.nn.init.constant_(model.bias, int(total.read_text()))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(1):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(4000, 4), 4)):
+        for x in step:
+            model(x).mean().backward()
+        optimizer.step()
+        total.write_text(str(job.step))
+        if os.path.exists("/tmp/slow"):
+            time.sleep(0.2)
+`
+
+t.test('a job that would start again from a file that it has changed fails, and names the file', { ...options }, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  const [, other] = await startMesh([a, b], ['--python'])
+  a.write({ 'project/train.py': CONTINUES, 'project/total.txt': '0', '/tmp/slow': '' })
+  const command = a.start('mesh train train.py --trainers 1 --on-split continue --out run', { cwd: 'project' })
+  const [, job] = await command.waitFor(/job (\w+), results in/)
+  await until('a delivery', () => a.read('project/total.txt') !== '0')
+  await until('the copy of a snapshot', () => globSync(`jobs/${job}/snapshots/*`, { cwd: other.stateDir }).length > 0)
+  a.powerOff()
+
+  await until('the end of the job', async () => (await other.client.job(job)).finished !== undefined, 240_000)
+  const message = /before its first checkpoint.* total\.txt is not as the script first found it/
+  t.match(await other.client.job(job), { state: 'failed', message }, (await b.run(`mesh logs ${job}`)).text)
 })
