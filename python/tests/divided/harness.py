@@ -129,9 +129,18 @@ def connect_trainers(edge, names):
 
 
 def run(
-    folder, source, trainers=0, schedule=None, local_batch_norm=False, files=None, prepare_trainer=lambda: None, own_share=1, on_gpus=False
+    folder,
+    source,
+    trainers=0,
+    schedule=None,
+    local_batch_norm=False,
+    files=None,
+    prepare_trainer=lambda: None,
+    own_share=1,
+    on_gpus=False,
+    is_forced=True,
 ):
-    """`trainers` does not count the script. `schedule` maps the numbers of events to "kill", "kill last" or "join"."""
+    """`trainers` does not count the script. `schedule` maps the numbers of events to "kill", "kill last", "join" or "await trials"."""
     folder.mkdir(parents=True)
     (folder / "elsewhere").mkdir()
     for name, text in {"train.py": PRELUDE + textwrap.dedent(source), **(files or {})}.items():
@@ -142,7 +151,7 @@ def run(
     try:
         with forked() as pid:
             if pid == 0:
-                run_script(folder, pool, trainers, schedule or {}, local_batch_norm, own_share)
+                run_script(folder, pool, trainers, schedule or {}, local_batch_norm, own_share, is_forced)
         assert os.waitpid(pid, 0)[1] == 0
     finally:
         for trainer, pipe, _ in pool:
@@ -164,7 +173,7 @@ def run(
     )
 
 
-def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share):
+def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share, is_forced):
     os.chdir(folder)
     sys.path.insert(0, str(folder))
     sys.stdout = open("printed", "w")  # noqa: SIM115
@@ -180,13 +189,16 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share):
         action = schedule.get(next(events)) if trainers else None
         if action == "join":
             join()
+        elif action == "await trials":
+            for trainer in divider._host.trainers.live():
+                trainer.waiting.wait_for(trainer.is_idle, 60)
         elif action is not None and working:
             os.kill(working.pop(0 if action == "kill" else -1)[0], signal.SIGKILL)
 
     def send(message):
         messages.append(message)
         if message["type"] == "site":
-            link.plans[message["site"]] = Plan(shares={"": own_share})
+            link.plans[message["site"]] = Plan(True, {"": own_share} | {f"trainer {number}": 1 for number in range(len(pool))})
         elif message["type"] == "pair":
             # One of them may just have been killed.
             with contextlib.suppress(OSError):
@@ -204,7 +216,7 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share):
         )
         run_steady = Recordings._run
         Recordings._run = lambda *given: (steady.append(1), run_steady(*given))[1]
-        divider = Divider(link, trainers + 1, local_batch_norm)
+        divider = Divider(link, trainers + 1 if is_forced else None, local_batch_norm)
         for _ in range(trainers):
             join()
     try:

@@ -30,16 +30,16 @@ def tolerance_for(subject: str, types: set[torch.dtype], is_on_gpu: bool) -> flo
 
 
 def gradients_of(
-    subject: Subject, outputs: list[torch.Tensor], leaves: list[list[torch.Tensor]], layout: Layout, scale: float
+    subject: Subject, outputs: list[torch.Tensor], leaves: list[list[torch.Tensor]], layout: Layout, scale: float | None
 ) -> tuple[list[torch.Tensor | None], bool]:
     """Returns the folded gradients of the weights and the arguments in a random direction that depends only on the outputs' shapes.
 
-    The second result says whether any weight has got several terms.
+    The second result says whether any weight has got several terms. Without a `scale`, there are no gradients.
     """
     weights = [tensor for tensor in subject.state.tensors if tensor.requires_grad]
     generator = torch.Generator(subject.device).manual_seed(0)
     roots = [plain(tensor) for tensor in outputs if tensor.requires_grad]
-    if not roots or not subject.modes.grad:
+    if not roots or not subject.modes.grad or scale is None:
         return [], False
     # The directions have the same norm, so that a loss counts as much as the logits beside it.
     directions = [torch.randn(t.shape, generator=generator, device=generator.device).to(t) for t in roots]

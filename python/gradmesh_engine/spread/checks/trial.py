@@ -37,6 +37,8 @@ _NEEDS_ALL_ROWS = "its forward works only on a whole batch, as it does for a gra
 _NO_GRADIENTS = "None of the inputs have requires_grad"
 # The user's own backward function may clip large gradients, so it is also tried with gradients of this size.
 _LARGE_GRADIENT = 2.0**20
+# The gradients are compared for only so many rows of each part, if it has several times as many.
+_SAMPLED_ROWS, _SAMPLING_FACTOR = 2, 4
 
 
 @dataclass
@@ -68,6 +70,8 @@ class Trial:
         self._moments: list[Moments] = []
         # The parts of the last comparison, if they have been computed as a real call would.
         self._real_parts: list[Part] | None = None
+        # Those of the whole and the parts in the last comparison.
+        self._signatures: list[str] = []
 
     def run(self, shares: Sequence[float], layout: Layout | None, halvings: int) -> tuple[Verdict, list[Part]]:
         """Returns the verdict, and the parts as `probe` computes them. Without a `layout`, it tries the plausible ones."""
@@ -101,7 +105,9 @@ class Trial:
                 verdict.padding, verdict.has_tried_padding = try_padding(subject, self._arguments, verdict.layout, verdict.joins)
         if not all(map(torch.equal, checksums, self._checksums())):
             refuse_change("a parameter or a buffer in place")
-        parts = self.probe(candidate, verdict.sizes) if is_altered or self._moments or self._real_parts is None else self._real_parts
+        # The parts of a later trial are compared with those of a real call, so they need the real weights.
+        needs_probe = (is_altered and layout is not None) or self._moments
+        parts = self.probe(candidate, verdict.sizes) if needs_probe or self._real_parts is None else self._real_parts
         return (verdict, parts) if verdict.sizes == sizes else self._for_all_rows(verdict, parts, sizes)
 
     def probe(self, layout: Layout, sizes: Sequence[int]) -> list[Part]:
@@ -118,7 +124,7 @@ class Trial:
         while True:
             fewer = [max(min(size, 2), size >> halvings) for size in sizes]
             try:
-                verdict = self._try(layout, fewer)
+                verdict = self._try_with_sample(layout, fewer) or self._try(layout, fewer)
                 if verdict.graph.runs_user_code:
                     self._try(layout, fewer, _LARGE_GRADIENT)
                 return verdict
@@ -126,6 +132,21 @@ class Trial:
                 if not is_out_of_memory(error) or max(fewer) <= 2:
                     raise
             halvings += 1
+
+    def _try_with_sample(self, layout: Layout, sizes: list[int]) -> Verdict | None:
+        """Compares the outputs of all rows, and the gradients of a few. That is enough if both run the same operators of PyTorch."""
+        if not self._subject.modes.grad or min(sizes) < _SAMPLING_FACTOR * _SAMPLED_ROWS:
+            return None
+        try:
+            sample = self._try(layout, [_SAMPLED_ROWS] * len(sizes))
+        except Doubt, Exception:
+            # All rows then show whether the failure is real.
+            return None
+        if sample.graph.runs_user_code:
+            return None
+        signatures, verdict = self._signatures, self._try(layout, sizes, scale=None)
+        verdict.graph.accumulates_twice = sample.graph.accumulates_twice
+        return verdict if (signatures, sample.joins, sample.graph) == (self._signatures, verdict.joins, verdict.graph) else None
 
     def _for_all_rows(self, verdict: Verdict, tried: list[Part], sizes: list[int]) -> tuple[Verdict, list[Part]]:
         """Extends a trial of fewer rows to parts that run the same operators. They take less memory, because they come one by one."""
@@ -167,7 +188,8 @@ class Trial:
         self._has_noise = noise.has_noise or noise.keeps_random
         return parts, leaves
 
-    def _try(self, layout: Layout, sizes: list[int], scale: float = 1) -> Verdict:
+    def _try(self, layout: Layout, sizes: list[int], scale: float | None = 1) -> Verdict:
+        """Without the `scale` of the outputs' gradients, it computes no backward pass."""
         subject, self._real_parts = self._subject, None
         # The whole comes first and is freed before the parts, so that the trial holds one batch's activations at a time.
         for attempt in range(2):
@@ -177,7 +199,7 @@ class Trial:
             trace = _trace_of(whole)
             graph = describe_backward(whole.tensors, subject.state.tensors, whole_leaves[0], trace.has_hooks)
             graph.uses_checkpoints = trace.uses_checkpoints
-            scale = min(scale, 64) if torch.float16 in trace.types else scale
+            scale = min(scale, 64) if scale and torch.float16 in trace.types else scale
             passed_on = _find_aliases(whole.tensors, whole_leaves[0], subject.state.tensors)
             expected, graph.accumulates_twice = gradients_of(subject, whole.tensors, whole_leaves, layout, scale)
             whole.tensors, whole.output = [tensor.detach() if tensor.grad_fn else tensor for tensor in whole.tensors], Outcome(None, [])
@@ -214,6 +236,7 @@ class Trial:
         whole.tensors = []
         actual, _ = gradients_of(subject, joined, leaves, layout, scale)
         self._real_parts = list(map(_with_folded_outputs, parts))
+        self._signatures = [part.summary.signature for part in (whole, *parts)]
         del joined, value
 
         def with_other_rounding() -> list[torch.Tensor | None]:

@@ -111,6 +111,8 @@ class Divider:
                     # The report of the calls before this one has left by now.
                     self._host.link.own_seconds += own_seconds
                     yield result
+                if wrapper is None and meter.has_had_one_call():
+                    site.examine_early(module, args, kwargs)
         finally:
             self._candidates = outer
 

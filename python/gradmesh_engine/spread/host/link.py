@@ -85,6 +85,12 @@ class Link:
             self.send(message)
             self.changed.wait_for(lambda: self.plans.get(message["site"]) is not before, _PLAN_SECONDS)
 
+    def first_plan(self, site: int) -> Plan:
+        """Waits a moment for the answer to a site's first report."""
+        with self.changed:
+            self.changed.wait_for(lambda: site in self.plans, _PLAN_SECONDS)
+            return self.plans.get(site, Plan())
+
     def wait_until(self, is_done: Callable[[], bool], seconds: float = float("inf")) -> None:
         """Also returns once no trainers will come."""
         deadline = time.monotonic() + seconds

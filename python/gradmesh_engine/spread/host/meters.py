@@ -40,6 +40,9 @@ class Meter:
     def is_new(self) -> bool:
         return self._total < _TIMED_CALLS
 
+    def has_had_one_call(self) -> bool:
+        return self._total == 1
+
     def skips_call(self) -> bool:
         if self._skipping == 0:
             return False
@@ -52,13 +55,16 @@ class Meter:
         trained = next((weight for weight in module.parameters() if weight.requires_grad), None) if self._trains else None
         if trained is not None and not nn.parameter.is_lazy(trained) and not self._is_divided:
             self._count_step(trained)
-        return time.perf_counter(), first.device
+        began = time.perf_counter()
+        # The link can divide this call only if it knows how long a whole one takes.
+        if self._total <= _TIMED_CALLS:
+            self.report(began)
+        return began, first.device
 
     @contextlib.contextmanager
     def counting(self, began: float, device: torch.device, is_divided: bool, is_refused: bool) -> Iterator[None]:
         """Encloses what remains of a call, which is all of a whole one."""
-        is_due = began - self._since > _REPORT_SECONDS or self._total <= _TIMED_CALLS
-        if self._calls > 0 and (self._is_divided or is_divided or is_due):
+        if self._is_divided or is_divided or began - self._since > _REPORT_SECONDS:
             self.report(began)
         if self._calls == 0:
             self._since, self._is_divided = began, is_divided

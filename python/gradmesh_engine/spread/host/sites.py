@@ -1,5 +1,6 @@
 """Carries out what decisions.py decides for each call of one module in one mode."""
 
+import contextlib
 import functools
 import math
 import operator
@@ -116,6 +117,17 @@ class Site:
             self._refuse(finding, Doubt(f"an attempt to divide it has ended with {describe_error(error)}", may_pass=True))
         return []
 
+    def examine_early(self, outer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Begins the trial after a long first call of training, so that it runs beside that call's backward pass."""
+        host = self._host
+        if host.forced is None and torch.is_grad_enabled() and host.trainers.live() and host.link.first_plan(self.key).is_wanted:
+            # The next call finds the same obstacle, and reports it.
+            with contextlib.suppress(Doubt, Exception):
+                attempt = _Attempt(*self._look_at(outer, args, kwargs), Precedent())
+                # The call may have added its results to its arguments, which the next call will not have.
+                if not any(map(_NODE_OF, attempt.arguments.tensors)):
+                    self._carry_out(attempt, is_over=True)
+
     def _look_at(self, outer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Subject, Arguments, Finding]:
         module = without_compiler(outer)
         context = describe_foreign_context() or (sys.gettrace() and "a debugger traces the script")
@@ -144,7 +156,7 @@ class Site:
             finding = self._findings[key] = Finding()
         return subject, arguments, finding
 
-    def _carry_out(self, attempt: _Attempt) -> list[Any]:
+    def _carry_out(self, attempt: _Attempt, is_over: bool = False) -> list[Any]:
         finding = attempt.finding
         while finding.examination is None or self._conclude(finding):
             trainers = self._free_trainers(attempt.subject)
@@ -154,7 +166,7 @@ class Site:
                 layout = finding.layout if self._rows_of(attempt) is not None else None
                 finding.examination = Examination(self._shipment_of(attempt), trainers[action.trainer], [1, 1], layout, action.halvings)
                 continue
-            if isinstance(action, ComputePartsHere):
+            if is_over or isinstance(action, ComputePartsHere):
                 return []
             self._warm_up(attempt, [trainers[trainer] for trainer in action.warming], is_working=isinstance(action, Divide))
             if isinstance(action, StayWhole):
