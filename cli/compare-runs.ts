@@ -6,13 +6,9 @@ import { plain, table } from '../common/text/index.ts'
 import { finished } from '../experiments/compare/compare.ts'
 import { RunFolders } from '../web/server.ts'
 import type { Context } from './context.ts'
+import { type DirectionFlags, directionOf } from './direction-flags.ts'
 import { FIGURE_FLAGS, type FigureFlags, figureChoiceOf } from './figure-flags.ts'
 import { nodeLogger } from './terminal/logger.ts'
-
-export interface DirectionFlags {
-  higherIsBetter?: boolean
-  lowerIsBetter?: boolean
-}
 
 interface RunFlags extends DirectionFlags, FigureFlags {
   score?: string
@@ -21,12 +17,6 @@ interface RunFlags extends DirectionFlags, FigureFlags {
 }
 
 const FLAGS = ['score', 'higherIsBetter', 'lowerIsBetter', 'target', 'out', 'json', ...FIGURE_FLAGS]
-
-/** Returns whether a higher score is better, if a flag says so. */
-export function directionOf({ higherIsBetter, lowerIsBetter }: DirectionFlags): boolean | undefined {
-  if (higherIsBetter && lowerIsBetter) throw new InvalidParametersError('give only one of --higher-is-better and --lower-is-better')
-  return lowerIsBetter ? false : higherIsBetter
-}
 
 export async function compareRuns({ cwd, output }: Context, paths: string[], flags: RunFlags): Promise<void> {
   for (const [key, value] of Object.entries(flags)) {

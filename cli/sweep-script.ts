@@ -8,7 +8,7 @@ import type { Point, RunFlags } from '../library/commands.ts'
 import type { SweepOptions } from '../library/sweep/sweep.ts'
 import { withPortAdvice } from '../training/spec/index.ts'
 import { parseFileMetric } from '../training/torchrun/score.ts'
-import { type DirectionFlags, directionOf } from './compare-runs.ts'
+import { type DirectionFlags, directionOf } from './direction-flags.ts'
 import { looksPlain, trainingFlagOf } from './plain-script.ts'
 import { placeholderAdvice, withPoint } from './sweep-flags.ts'
 
