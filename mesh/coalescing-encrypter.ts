@@ -19,6 +19,8 @@ export function coalescingEncrypter<Components>(encrypter: (components: Componen
         const secured = await secure.call(inner, connection, options)
         coalesceWrites(secured.connection, connection)
         avoidDecoderExceptions(secured.connection)
+        skipIdleEvents(connection)
+        skipIdleEvents(secured.connection)
         return secured
       }
     return Object.assign(inner, { secureInbound: wrapped(secureInbound), secureOutbound: wrapped(secureOutbound) })
@@ -36,6 +38,12 @@ function avoidDecoderExceptions(connection: MessageStream): void {
   const { decoder } = connection as MessageStream & { decoder?: { lengthDecoder: (data: Uint8ArrayList) => number } }
   if (decoder !== undefined)
     decoder.lengthDecoder = data => (data.byteLength < 2 ? MAX_NOISE_MESSAGE_BYTES : data.get(0) * 256 + data.get(1))
+}
+
+/** libp2p creates the event `idle` after every write, although only a stream that is closing waits for it. */
+export function skipIdleEvents(stream: MessageStream): void {
+  const dispatch = stream.safeDispatchEvent.bind(stream)
+  stream.safeDispatchEvent = (type, detail) => (type === 'idle' && stream.listenerCount(type) === 0) || dispatch(type, detail)
 }
 
 /** The transport writes each buffer of a list separately, so short lists are concatenated first. */

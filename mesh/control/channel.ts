@@ -1,8 +1,9 @@
 import { on } from 'node:events'
 import type { Stream, StreamMessageEvent } from '@libp2p/interface'
 import * as lp from 'it-length-prefixed'
-import { pipe } from 'it-pipe'
 import { Uint8ArrayList } from 'uint8arraylist'
+import { MalformedError } from '../../common/index.ts'
+import { skipIdleEvents } from '../coalescing-encrypter.ts'
 import { updateSparingly } from './window.ts'
 
 /** The maximum size of one write. A larger write would delay the other streams of the connection. */
@@ -42,6 +43,7 @@ export class Channel {
     this.stream = stream
     this.#init = init
     updateSparingly(stream)
+    skipIdleEvents(stream)
     // The stream's own iterator is unsuitable, because it drops the data that arrived while reading was paused if the peer then closes.
     const messages = on(stream, 'message', { close: ['end'] })
     const reading = this.#read(messages as AsyncIterable<[StreamMessageEvent]>)
@@ -122,16 +124,15 @@ export class Channel {
   }
 
   async #read(messages: AsyncIterable<[StreamMessageEvent]>): Promise<void> {
-    const frames = pipe(
-      messages,
-      async function* (events) {
-        for await (const [event] of events) yield event.data
-      },
-      chunks => lp.decode(chunks, { maxDataLength: this.#init.maxFrame, maxLengthLength: MAX_PREFIX_BYTES })
-    )
+    const { maxFrame, onFrame } = this.#init
+    const unread = new Uint8ArrayList()
     const failed = () => this.stream.status === 'aborted' || this.stream.status === 'reset'
     try {
-      for await (const frame of frames) if (!this.#closed) this.#init.onFrame(frame.subarray())
+      for await (const [{ data }] of messages) {
+        unread.append(data)
+        for (let frame = takeFrame(unread, maxFrame); frame; frame = takeFrame(unread, maxFrame)) if (!this.#closed) onFrame(frame)
+      }
+      if (unread.byteLength > 0) throw new MalformedError('the stream has ended in the middle of a frame')
       // Protocols signal completion with their own frames, so nothing needs to be sent on a half-closed stream.
       if (this.stream.status === 'open') this.close()
     } catch (error) {
@@ -188,4 +189,25 @@ export class Channel {
     for (const wake of this.#waiters) wake()
     this.#init.onClose(error)
   }
+}
+
+/**
+ * Removes the first frame if it is complete. The library's decoder is a chain of generators, which costs more than a short request.
+ *
+ * @throws MalformedError
+ */
+function takeFrame(unread: Uint8ArrayList, maxFrame: number): Uint8Array | undefined {
+  let length = 0
+  for (let start = 1; start <= unread.byteLength; start++) {
+    const byte = unread.get(start - 1)
+    length += (byte & 0x7f) << (7 * (start - 1))
+    if (byte >= 0x80 && start === MAX_PREFIX_BYTES) throw new MalformedError('the length of a frame does not end')
+    if (byte >= 0x80) continue
+    if (length > maxFrame) throw new MalformedError(`a frame has ${length} bytes; the limit is ${maxFrame}`)
+    if (unread.byteLength < start + length) return undefined
+    const frame = unread.subarray(start, start + length)
+    unread.consume(start + length)
+    return frame
+  }
+  return undefined
 }

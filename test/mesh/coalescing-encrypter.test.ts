@@ -92,6 +92,7 @@ function closing(): EventTarget {
     send,
     close: nothing,
     abort: nothing,
+    safeDispatchEvent: nothing,
     status: 'open',
     writeStatus: 'closed',
     direction: 'outbound'

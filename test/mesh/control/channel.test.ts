@@ -44,15 +44,15 @@ t.test('a frame is a varint length followed by the message, however the bytes ar
 
 t.test('a length above the limit, an endless length and a truncated frame each abort the stream', async t => {
   const cases = {
-    ERR_MSG_DATA_TOO_LONG: [0xe9, 0x07],
-    ERR_MSG_LENGTH_TOO_LONG: Array(12).fill(0x80),
-    ERR_UNEXPECTED_EOF: [5, 1]
+    'a frame has 1001 bytes; the limit is 1000': [0xe9, 0x07],
+    'the length of a frame does not end': Array(12).fill(0x80),
+    'the stream has ended in the middle of a frame': [5, 1]
   }
-  for (const [code, bytes] of Object.entries(cases)) {
+  for (const [message, bytes] of Object.entries(cases)) {
     const { raw, frames, closed } = await receiver(1000)
     raw.send(Uint8Array.from(bytes))
-    if (code === 'ERR_UNEXPECTED_EOF') await raw.close()
-    t.match(await closed, { code })
+    if (message.includes('has ended')) await raw.close()
+    t.match(await closed, { name: 'MalformedError', message })
     t.same(frames, [])
   }
 })
