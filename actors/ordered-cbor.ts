@@ -7,6 +7,7 @@ const [FALSE, TRUE] = [20, 21]
 const FLOAT64 = 0xfb
 /** The longest head of an item, and the size of a float. */
 const HEAD_BYTES = 9
+const SHORT_TEXT = 100
 const FIRST_CHUNK_BYTES = 256
 const MAX_CHUNK_BYTES = 64 * 1024
 
@@ -77,11 +78,18 @@ class Writer {
     } else if (object instanceof Set) {
       this.#head(TAG, SET)
       this.value([...object])
-    } else if (object instanceof Uint8Array && this.#options.typeEncoders?.['Uint8Array'] === undefined) {
-      this.#head(BYTES, object.length)
-      this.#append(object)
-    } else this.#append(encode(object, this.#options))
+    } else if (object instanceof Uint8Array) this.#bytes(object)
+    else this.#append(encode(object, this.#options))
     this.#path.pop()
+  }
+
+  #bytes(bytes: Uint8Array): void {
+    const tokens = this.#options.typeEncoders?.['Uint8Array']?.(bytes, 'Uint8Array', this.#options)
+    if (tokens) this.#append(encode(bytes, { typeEncoders: { Uint8Array: () => tokens } }))
+    else {
+      this.#head(BYTES, bytes.length)
+      this.#append(bytes)
+    }
   }
 
   #head(major: number, argument: number): void {
@@ -97,7 +105,24 @@ class Writer {
     this.#length = this.#chunk.writeDoubleBE(value, this.#length)
   }
 
+  /** A loop is faster for a short text than the calls of native code. @returns false, with nothing written, if it is not ASCII */
+  #ascii(text: string): boolean {
+    this.#reserve(HEAD_BYTES + text.length)
+    const start = this.#length
+    this.#head(TEXT, text.length)
+    for (let i = 0; i < text.length; i++) {
+      const code = text.charCodeAt(i)
+      if (code > 0x7f) {
+        this.#length = start
+        return false
+      }
+      this.#chunk[this.#length++] = code
+    }
+    return true
+  }
+
   #text(text: string): void {
+    if (text.length <= SHORT_TEXT && this.#ascii(text)) return
     if (!text.isWellFormed()) {
       this.#append(encode(text, this.#options))
       return
