@@ -10,7 +10,7 @@ import type { Patch, PersistentState } from '../state/index.ts'
 import { patchBetween } from '../state/patches.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import type { Callers } from './callers.ts'
-import { type Failure, isFailure, type Outcome, type Reply, type Request } from './messages.ts'
+import { type Failure, isFailure, type Outcome, type PackedRequest, type Reply, type Request, unpackRequest } from './messages.ts'
 import type { Owner, Pool, Worker } from './pool.ts'
 import { Printing } from './printing.ts'
 import type { Observer, Setup } from './process.ts'
@@ -89,7 +89,7 @@ export class PythonBehaviour implements Behaviour {
 
   async turn(t: TurnInput): Promise<unknown> {
     const call = this.#callOf(t)
-    const release = await this.#waitForCore()
+    const release = this.isWorker || this.#keepsProcess ? () => {} : await this.#waitForCore()
     try {
       t.signal().throwIfAborted()
       const value = this.#answer(call, await this.#execute(t, call, release))
@@ -120,7 +120,7 @@ export class PythonBehaviour implements Behaviour {
   /** @throws unless the caller may make this call */
   #callOf({ method, argument, give }: TurnInput): Call {
     const { actor } = this.services.address
-    if (method === PYTHON_CALL) return { ...(argument as Request), from: 'program' }
+    if (method === PYTHON_CALL) return { ...unpackRequest(argument as PackedRequest), from: 'program' }
     if (isTaskType(actor)) {
       const { request, signed } = Object(argument)
       if (!(request instanceof Uint8Array) || signed === undefined) throw new AdmissionError(`only a Python program may call ${actor}`)
@@ -138,7 +138,6 @@ export class PythonBehaviour implements Behaviour {
 
   /** Returns the function that frees the core. */
   async #waitForCore(): Promise<() => void> {
-    if (this.isWorker || this.#keepsProcess) return () => {}
     return await new Promise(acquired => void this.#host.cores(() => new Promise<void>(release => acquired(release))))
   }
 
@@ -160,8 +159,9 @@ export class PythonBehaviour implements Behaviour {
       timer = setTimeout(() => process.kill(error), ms)
     }
     // An actor that is called by key finishes its turn, because its memory would be lost with its process.
-    const cancel = () => (this.isWorker || !this.traits.python.isClass) && killAfter(CANCEL_GRACE_MS)
-    t.signal().addEventListener('abort', cancel)
+    const cancelling = this.isWorker || !this.traits.python.isClass ? t.signal() : undefined
+    const cancel = () => killAfter(CANCEL_GRACE_MS)
+    cancelling?.addEventListener('abort', cancel)
     process.observer = this.#observer
     requests.turn = { callable, scope, onWait }
     this.#printing = printing
@@ -183,7 +183,7 @@ export class PythonBehaviour implements Behaviour {
       return { outcomes, ms: performance.now() - begun, printed: await printing.end() }
     } finally {
       clearTimeout(timer)
-      t.signal().removeEventListener('abort', cancel)
+      cancelling?.removeEventListener('abort', cancel)
       scope.ended = true
       requests.turn = undefined
       this.#printing = undefined

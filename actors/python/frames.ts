@@ -8,6 +8,11 @@ import { allocateSegment } from '../spare-segments.ts'
 /** A pickle, followed by the buffers that were left out of it. */
 export type Parts = Uint8Array[]
 
+export interface Header {
+  sizes?: number[][]
+  [field: string]: unknown
+}
+
 const MAX_HEADER_BYTES = 16 * 2 ** 20
 const MAX_FRAME_BYTES = 2 ** 31
 /** The parts of a smaller frame share one buffer. */
@@ -18,6 +23,12 @@ const scratch = Buffer.allocUnsafeSlow(SHARED_BYTES)
 
 export function sizeOfParts(parts: readonly Uint8Array[]): number {
   return parts.reduce((sum, part) => sum + part.length, 0)
+}
+
+function sumOf(sizesOfValues: number[][]): number {
+  let total = 0
+  for (const sizes of sizesOfValues) for (const size of sizes) total += size
+  return total
 }
 
 /** A connection to a Python process. If a frame is malformed or `onFrame` throws, `socket` is destroyed with that error. */
@@ -38,7 +49,8 @@ export class Frames {
       }
       return true
     }
-    // Only a new socket can read straight into an array. Any other allocates each chunk, which keeps the garbage collector busy.
+    // Only a new socket can read straight into an array, and Node.js has no public way to make one from an accepted socket or a child's
+    // pipe. Copying the chunks of `data` events takes several times the CPU, and 1.5 times even if each is freed at once.
     const owner = given as Duplex & { _handle: SocketConstructorOpts['handle'] | null }
     const options = { handle: owner._handle!, onread: { buffer: () => place(SHARED_BYTES) ?? scratch, callback } }
     owner._handle = null
@@ -46,16 +58,30 @@ export class Frames {
     given.once('close', () => this.socket.destroy())
   }
 
-  /** @param written - is called once large values are no longer needed */
-  send(header: object, values: readonly Parts[] = [], written?: () => void): void {
+  /**
+   * @param header - gets the field `sizes`
+   * @param written - is called once large values are no longer needed
+   */
+  send(header: Header, values: readonly Parts[] = [], written?: () => void): void {
     const { socket } = this
     if (!socket.writable) return
-    const text = JSON.stringify({ ...header, sizes: values.map(parts => parts.map(part => part.length)) })
-    const head = Buffer.from(`    ${text}`)
-    head.writeUInt32BE(head.length - 4)
-    const chunks: Uint8Array[] = [head]
-    for (const parts of values) for (const part of parts) chunks.push(part)
-    if (sizeOfParts(chunks) < SHARED_BYTES) return void socket.write(Buffer.concat(chunks))
+    header.sizes = values.map(parts => parts.map(part => part.length))
+    const text = JSON.stringify(header)
+    const length = Buffer.byteLength(text)
+    const total = sumOf(header.sizes)
+    const isSmall = total < SHARED_BYTES
+    const head = Buffer.allocUnsafe(4 + length + (isSmall ? total : 0))
+    let offset = head.writeUInt32BE(length) + head.write(text, 4)
+    if (isSmall) {
+      for (const parts of values) {
+        for (const part of parts) {
+          head.set(part, offset)
+          offset += part.length
+        }
+      }
+      return void socket.write(head)
+    }
+    const chunks = [head, ...values.flat()]
     socket.cork()
     for (const chunk of chunks) socket.write(chunk, chunk === chunks.at(-1) ? written : undefined)
     socket.uncork()
@@ -67,8 +93,7 @@ export class Frames {
     const text = Buffer.allocUnsafe(this.#prefix.readUInt32BE())
     yield text
     const header: { sizes: number[][] } = JSON.parse(text.toString())
-    let total = 0
-    for (const sizes of header.sizes) for (const size of sizes) total += size
+    const total = sumOf(header.sizes)
     if (!(total <= MAX_FRAME_BYTES)) throw new Error(`a frame of ${total} bytes is too long`)
     const shared = total < SHARED_BYTES ? Buffer.allocUnsafe(total) : undefined
     let offset = 0

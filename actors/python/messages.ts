@@ -34,6 +34,17 @@ export interface Request {
   listener?: string
 }
 
+/** A request as it travels in a call. Decoding the names of its fields would take longer than decoding their values. */
+export type PackedRequest = ReturnType<typeof packRequest>
+
+export function packRequest({ program, code, method, inputs, deadline, listener }: Request) {
+  return [program, code.id, code.title, code.fingerprint, code.offer, method, inputs, deadline ?? null, listener] as const
+}
+
+export function unpackRequest([program, id, title, fingerprint, offer, method, inputs, deadline, listener]: PackedRequest): Request {
+  return { program, code: { id, title, fingerprint, offer }, method, inputs, deadline: deadline ?? undefined, listener }
+}
+
 /** The pickled result, or why there is none. An exception of the code has its pickle too. */
 export type Outcome = Parts | Failure
 export interface Failure {

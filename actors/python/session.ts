@@ -12,10 +12,21 @@ import { recycleSegments } from '../spare-segments.ts'
 import { tasksOf } from '../tasks/client.ts'
 import { encodeValue, MAX_VALUE } from '../values.ts'
 import type { Callers } from './callers.ts'
-import { type Frames, type Parts, sizeOfParts } from './frames.ts'
+import { type Frames, type Header, type Parts, sizeOfParts } from './frames.ts'
 import { obstacleTo } from './hosts.ts'
 import { type Code, type News, PythonMap, type PythonMapOptions } from './map.ts'
-import { type CodeName, delayAfter, isFailure, type Outcome, type Printed, type Reply, type Request, TASK_METHOD } from './messages.ts'
+import {
+  type CodeName,
+  delayAfter,
+  isFailure,
+  type Outcome,
+  type PackedRequest,
+  type Printed,
+  packRequest,
+  type Reply,
+  type Request,
+  TASK_METHOD
+} from './messages.ts'
 import type { CallingTurn, Owner, Requests } from './pool.ts'
 import { type Programs, shortHash } from './programs.ts'
 import { checkDefinition, PYTHON_PROTOCOL, type PythonTraits, traitsOf } from './traits.ts'
@@ -35,10 +46,10 @@ export interface SessionInit {
   stateObstacle?: string | undefined
 }
 
-/** Comes with the first value of a frame if it is not the last code that was sent for the same `slot`. */
-interface SentCode extends Omit<CodeName, 'offer'> {
+/** Refers to the last code that was sent for `slot`. New code is the first value of its frame. */
+interface SentCode {
   slot: string
-  isNew: boolean
+  newCode?: Omit<CodeName, 'offer'>
 }
 
 type CallOptions = Pick<PythonMapOptions, 'idempotent' | 'retries' | 'deadline'>
@@ -46,10 +57,10 @@ type CallOptions = Pick<PythonMapOptions, 'idempotent' | 'retries' | 'deadline'>
 /** The frames of python/gradmesh/_remote/link.py. The answers have the same `id`. */
 type Message = { id: number } & (
   | { type: 'define'; protocol: number; definition: unknown; identity: string; use: 'map' | 'key' | 'task' }
-  | { type: 'map'; actor: string; method: string; options: PythonMapOptions; code: SentCode }
-  | { type: 'inputs'; code: SentCode }
-  | { type: 'call'; actor: string; key: string; method: string; options: CallOptions; code: SentCode }
-  | { type: 'spawn'; actor: string; options: CallOptions; code: SentCode }
+  | ({ type: 'map'; actor: string; method: string; options: PythonMapOptions } & SentCode)
+  | ({ type: 'inputs' } & SentCode)
+  | ({ type: 'call'; actor: string; key: string; method: string; options: CallOptions } & SentCode)
+  | ({ type: 'spawn'; actor: string; options: CallOptions } & SentCode)
   | { type: 'task'; action: 'result' | 'status' | 'cancel'; task: string; deadline?: number }
   | { type: 'cancel' }
 )
@@ -78,7 +89,7 @@ export class Session implements Requests {
 
   receive(message: Message, values: Parts[]): void {
     const { id } = message
-    const code = 'code' in message ? this.#codeOf(message.code, values) : undefined
+    const code = 'slot' in message ? this.#codeOf(message, values) : undefined
     if (message.type === 'cancel') this.#open.get(id)?.ended.abort()
     else if (message.type === 'inputs') this.#open.get(id)?.map?.add(values, code!)
     else if (this.turn === undefined) void this.#serve(message, code!, values)
@@ -94,8 +105,8 @@ export class Session implements Requests {
     }
   }
 
-  #codeOf({ slot, isNew, ...name }: SentCode, values: Parts[]): Code {
-    if (isNew) this.#codes.set(slot, { name: { ...name, offer: `${this.#id}/${++this.#offers}` }, pickle: values.shift()![0]! })
+  #codeOf({ slot, newCode }: SentCode, values: Parts[]): Code {
+    if (newCode) this.#codes.set(slot, { name: { ...newCode, offer: `${this.#id}/${++this.#offers}` }, pickle: values.shift()![0]! })
     return this.#codes.get(slot)!
   }
 
@@ -200,12 +211,13 @@ export class Session implements Requests {
   }
 
   async #request(
-    { id, actor, ...rest }: { id: number; actor: string; method: string; deadline?: number },
+    { id, actor, method, deadline }: { id: number; actor: string; method: string; deadline?: number },
     { name, pickle }: Code,
     inputs: Parts[],
-    call: (request: Request) => Promise<Reply>
+    call: (request: PackedRequest) => Promise<Reply>
   ): Promise<Reply> {
-    const request = { ...rest, program: this.#programOf.get(actor) ?? '', code: name, inputs, listener: `${this.#id}/${id}` }
+    const program = this.#programOf.get(actor) ?? ''
+    const request = packRequest({ program, code: name, method, inputs, deadline, listener: `${this.#id}/${id}` })
     const reply = await this.#init.callers.offering(name.offer, pickle, () => call(request))
     this.#print(id, reply.printed)
     return reply
@@ -245,8 +257,10 @@ export class Session implements Requests {
     if (printed.length > 0) this.#send({ id, printed })
   }
 
+  /** A result needs no more than its value. */
   #tellOutcome(id: number, outcome: Outcome): void {
-    this.#tell(id, { outcomes: [{ index: 0, outcome }] })
+    if (isFailure(outcome)) this.#tell(id, { outcomes: [{ index: 0, outcome }] })
+    else this.#frames.send({ id }, [outcome], () => recycleSegments(outcome))
   }
 
   /** The frame has one value for each outcome, and lists the failures by their index. @param what - names a map's function */
@@ -262,7 +276,7 @@ export class Session implements Requests {
     this.#frames.send(header, values, () => recycleSegments(values.flat()))
   }
 
-  #send(header: object): void {
+  #send(header: Header): void {
     this.#frames.send(header)
   }
 }

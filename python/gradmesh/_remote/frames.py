@@ -3,6 +3,7 @@
 import io
 import json
 import mmap
+import select
 import socket
 import threading
 from collections.abc import Sequence
@@ -20,6 +21,8 @@ Frame = tuple[Header, list[Parts]]
 _ATOMIC_BYTES = 32 * 1024
 # A buffer of this size is mapped, which saves clearing it and lets it have huge pages.
 _MAPPED_BYTES = 4 * 2**20
+_encode = json.JSONEncoder(check_circular=False, separators=(",", ":")).encode
+_decode = json.JSONDecoder().raw_decode
 
 
 class Channel:
@@ -29,18 +32,23 @@ class Channel:
         self.socket = connection
         self._writing = threading.Lock()
         self._reader = io.BufferedReader(io.FileIO(connection.fileno(), closefd=False), 2**16)
+        self._input, self._hangup = select.poll(), select.poll()
+        self._input.register(connection, select.POLLIN)
+        self._hangup.register(connection, select.POLLHUP)
 
     def send(self, header: Header, values: Sequence[Parts] = ()) -> None:
         """A broken connection is not reported here, but to the thread that receives."""
-        text = json.dumps({**header, "sizes": [[len(part) for part in parts] for parts in values]}).encode()
-        chunks = [len(text).to_bytes(4, "big"), text, *(part for parts in values for part in parts)]
+        text = _encode({**header, "sizes": [[len(part) for part in parts] for parts in values]}).encode()
+        chunks = [len(text).to_bytes(4), text, *[part for parts in values for part in parts]]
         size = sum(map(len, chunks))
         if size < _MAPPED_BYTES:
             chunks = [b"".join(chunks)]
         if size <= _ATOMIC_BYTES:
-            with self._writing, suppress(OSError):
-                self.socket.sendall(chunks[0])
-            return
+            try:
+                with self._writing:
+                    return self.socket.sendall(chunks[0])
+            except OSError:
+                return
         # Only the main thread gets interrupts. No thread can be started while the interpreter exits.
         written = threading.Event()
         self._writing.acquire()
@@ -59,8 +67,33 @@ class Channel:
 
     def receive(self) -> Frame:
         """Raises EOFError or OSError once the connection has ended."""
-        header = json.loads(self._read(int.from_bytes(self._read(4), "big")))
+        length = int.from_bytes(self._reader.read(4))
+        if length == 0 or len(text := self._reader.read(length)) != length:
+            raise EOFError
+        header = _decode(text.decode())[0]
         return header, [[self._read(size) for size in sizes] for sizes in header["sizes"]]
+
+    def wait_for_input(self, milliseconds: int) -> bool:
+        return bool(self._input.poll(milliseconds))
+
+    def has_ended(self) -> bool:
+        return bool(self._hangup.poll(0))
+
+    def receive_if_alone(self, request_id: int) -> Frame | None:
+        """Takes the input that `wait_for_input` has found, if that is one whole frame of this request. An interrupt loses no other."""
+        try:
+            content = self._reader.peek()
+        except OSError:
+            return None
+        end = 4 + int.from_bytes(content[:4])
+        if len(content) < end:
+            return None
+        header = _decode(content[4:end].decode())[0]
+        values: list[Parts] = [[bytearray(content[end : (end := end + size)]) for size in sizes] for sizes in header["sizes"]]
+        if end != len(content) or header["id"] != request_id:
+            return None
+        self._reader.read(end)
+        return header, values
 
     def _read(self, size: int) -> Any:
         buffer: Any = bytearray(size) if size < _MAPPED_BYTES else _mapped(size)

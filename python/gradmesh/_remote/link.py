@@ -5,19 +5,19 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from queue import Empty, SimpleQueue
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from .._errors import error_from
 from . import nodes
 from .frames import PROTOCOL, Channel, Frame, Header, Parts
 
 _LOST = {"name": "UnreachableError", "message": "this machine's node has stopped; start it again with mesh join, and repeat the call"}
+# A caller waits this long to read its own answer. After that, waking a second thread no longer matters.
+_OWN_READ_MS = 2
 
 
-@dataclass(frozen=True)
-class Code:
+class Code(NamedTuple):
     """A function or a class as it travels. The node keeps the latest one of each `slot`, so an unchanged one is sent only once."""
 
     slot: str
@@ -30,10 +30,12 @@ class Code:
 class Link:
     """A thread reads the node's frames, and hands each to the request that has its id. In a worker, the others are its orders.
 
-    That thread starts with the first request. Until then, a worker reads its orders itself, which saves waking a second thread for each.
+    Waking a second thread is a good part of the time of a small call, so there are two shortcuts. The thread starts with the first request,
+    and until then a worker reads its orders itself. In a program, the thread pauses while calls come one at a time, and each caller reads
+    its own answer. It resumes as soon as anything else may arrive.
     """
 
-    def __init__(self, channel: Channel, *, is_private: bool = False) -> None:
+    def __init__(self, channel: Channel, *, is_private: bool = False, is_worker: bool = False) -> None:
         self.channel = channel
         self.is_private = is_private
         """Whether the node ends with this program."""
@@ -46,6 +48,11 @@ class Link:
         self._sending = threading.Lock()
         self._reading = threading.Lock()
         self._has_thread = False
+        self._is_worker = is_worker
+        self._last_asked: int | None = None
+        self._pausing = threading.Lock()
+        self._pause: SimpleQueue[None] | None = None
+        """While the thread pauses, it waits for an item of this. Each pause has a new queue."""
 
     def next_order(self) -> Frame:
         while self.orders.empty() and self._reading.acquire(blocking=False):
@@ -59,6 +66,27 @@ class Link:
         if not self._has_thread:
             threading.Thread(target=self._read_all, name="gradmesh", daemon=True).start()
             self._has_thread = True
+        with self._pausing:
+            pause, self._pause = self._pause, None
+            if pause is not None:
+                pause.put(None)
+
+    def is_connected(self) -> bool:
+        if self._pause is not None and self.channel.has_ended():
+            self.start_reading()
+            return False
+        return self.is_open
+
+    def expect(self, request_id: int) -> None:
+        """Makes sure that the next frame of a request reaches its inbox."""
+        pause, inbox = self._pause, self.inboxes[request_id]
+        # No lock is held during the wait, because a signal handler may make a call too.
+        if pause is not None and len(self.inboxes) == 1 and inbox.empty() and self.channel.wait_for_input(_OWN_READ_MS):
+            with self._pausing:
+                if self._pause is pause and (frame := self.channel.receive_if_alone(request_id)):
+                    return inbox.put(frame)
+        if inbox.empty():
+            self.start_reading()
 
     def send(self, header: Header, values: Sequence[Parts] = (), code: Code | None = None) -> None:
         if code is None:
@@ -66,8 +94,10 @@ class Link:
         with self._sending:
             # After an interrupt, it is unknown which code the node has.
             is_new = self._sent_codes.pop(code.slot, None) != code.id
-            name = {"slot": code.slot, "id": code.id, "title": code.title, "fingerprint": code.fingerprint, "isNew": is_new}
-            self.channel.send({**header, "code": name}, [[code.pickle()], *values] if is_new else values)
+            if is_new:
+                header = {**header, "newCode": {"id": code.id, "title": code.title, "fingerprint": code.fingerprint}}
+                values = [[code.pickle()], *values]
+            self.channel.send({**header, "slot": code.slot}, values)
             self._sent_codes[code.slot] = code.id
 
     def define(self, definition: Header, identity: str, use: str) -> str:
@@ -80,6 +110,7 @@ class Link:
 
     def ask(self, header: Header, values: Sequence[Parts] = (), code: Code | None = None) -> Frame:
         with Request(self) as request:
+            self._last_asked = request.id
             request.send(header, values, code)
             answer = request.wait()
             request.is_answered = True
@@ -88,27 +119,36 @@ class Link:
     def _read_all(self) -> None:
         with self._reading:
             while self.is_open:
-                self._read_frame()
+                if (pause := self._read_frame()) is not None:
+                    pause.get()
 
-    def _read_frame(self) -> None:
+    def _read_frame(self) -> SimpleQueue[None] | None:
+        """Returns the pause that the thread must make, if the frame has ended a call that was alone."""
         try:
             frame = self.channel.receive()
-            if (inbox := self.inboxes.get(frame[0]["id"]) if "id" in frame[0] else self.orders) is not None:
-                inbox.put(frame)
+            if (request_id := frame[0].get("id")) is None:
+                self.orders.put(frame)
+            elif (inbox := self.inboxes.get(request_id)) is not None:
+                ends_call = request_id == self._last_asked and "printed" not in frame[0]
+                with self._pausing:
+                    is_alone = ends_call and not self._is_worker and self.inboxes.keys() == {request_id}
+                    inbox.put(frame)
+                    self._pause = SimpleQueue() if is_alone else None
+                    return self._pause
         except EOFError, OSError, MemoryError:
             self.is_open = False
             for inbox in (self.orders, *list(self.inboxes.values())):
                 inbox.put(({"type": "lost", "error": _LOST}, []))
+        return None
 
 
 class Request:
     """One exchange with the node. Leaving it cancels what the node has not finished."""
 
     def __init__(self, link: Link) -> None:
-        link.start_reading()
         self._link = link
-        self._id = next(link.ids)
-        self.inbox = link.inboxes[self._id] = SimpleQueue()
+        self.id = next(link.ids)
+        self.inbox = link.inboxes[self.id] = SimpleQueue()
         self.is_answered = False
         self.before_print: Callable[[], None] = lambda: None
 
@@ -116,14 +156,14 @@ class Request:
         return self
 
     def __exit__(self, *_: object) -> None:
-        del self._link.inboxes[self._id]
+        del self._link.inboxes[self.id]
         if not self.is_answered:
-            self._link.send({"type": "cancel", "id": self._id})
+            self._link.send({"type": "cancel", "id": self.id})
 
     def send(self, header: Header, values: Sequence[Parts] = (), code: Code | None = None) -> None:
         if not self._link.is_open:
             raise error_from(_LOST)
-        self._link.send({**header, "id": self._id}, values, code)
+        self._link.send({**header, "id": self.id}, values, code)
 
     def wait(self) -> Frame:
         while (frame := self.poll(None)) is None:
@@ -133,7 +173,7 @@ class Request:
     def poll(self, timeout: float | None) -> Frame | None:
         """Returns the next answer, if one comes. The calling thread prints the output, so a notebook shows it in the right cell."""
         try:
-            while "printed" in (frame := self.inbox.get(timeout=timeout))[0]:
+            while "printed" in (frame := self._next(timeout))[0]:
                 self.before_print()
                 print_output(frame[0]["printed"])
         except Empty:
@@ -141,6 +181,10 @@ class Request:
         if "error" in frame[0]:
             raise _error_of(frame[0]["error"])
         return frame
+
+    def _next(self, timeout: float | None) -> Frame:
+        self._link.expect(self.id)
+        return self.inbox.get(timeout=timeout)
 
 
 def print_output(printed: list[tuple[str, str]]) -> None:
@@ -163,7 +207,7 @@ def current() -> Link:
     """Connects at the first call, and again after the node has stopped."""
     global _current
     with _connecting:
-        if _current is None or not _current.is_open:
+        if _current is None or not _current.is_connected():
             connection, is_private = nodes.connect()
             _current = Link(Channel(connection), is_private=is_private)
             _current.start_reading()

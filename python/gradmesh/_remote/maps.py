@@ -51,6 +51,7 @@ class Feed(link.Request):
         connection = link.current()
         actor = connection.define(definition.description, definition.identity, "map")
         super().__init__(connection)
+        connection.start_reading()
         options = {"ordered": True, "settled": False, **definition.options(DEFAULT_DEADLINE_S), **options}
         self._header = {"type": "map", "actor": actor, "method": method, "options": options}
         self.sent = self.sent_bytes = self.received = 0

@@ -34,10 +34,14 @@ def outcomes_in(frame: Frame) -> Iterator[tuple[int, Any, Exception | None]]:
 
 
 def value_in(frame: Frame) -> Any:
-    _, value, error = next(outcomes_in(frame))
-    if error is not None:
-        raise error
-    return value
+    """Returns the value of a single call, or raises its exception."""
+    header, (parts,) = frame
+    for failure in header.get("failures", {}).values():
+        raise exception_of(failure["error"], failure.get("traceback"), parts)
+    try:
+        return pickling.load(parts)
+    except Exception as error:
+        raise _unreadable(error) from None
 
 
 def exception_of(error: Header, traceback: str | None, parts: Parts) -> Exception:

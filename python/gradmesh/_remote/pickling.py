@@ -24,6 +24,7 @@ from .frames import Parts
 
 # A smaller buffer costs less inside the pickle.
 _OUTSIDE_BYTES = 64 * 1024
+_ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 _CACHED_FUNCTION = type(functools.cache(len))
 _registering = threading.RLock()
 # cloudpickle gives a class that returns to this process its identity, but would also replace its methods and attributes with copies.
@@ -180,6 +181,8 @@ def _tensor(content: Any, dtype: Any, shape: tuple[int, ...], is_cuda: bool, req
 
 def dump(value: object, what: str) -> Parts:
     """Large buffers stay outside the pickle, and share the memory of the value. Raises InvalidParametersError."""
+    if _is_simple(value, levels=2):
+        return [pickle.dumps(value, 5)]
     buffers: list[memoryview] = []
 
     def is_kept_inside(buffer: pickle.PickleBuffer) -> bool:
@@ -191,6 +194,19 @@ def dump(value: object, what: str) -> Parts:
     file = io.BytesIO()
     _dump(_Pickler(file, protocol=5, buffer_callback=is_kept_inside), value, what, "use plain data in its place")
     return [file.getvalue(), *buffers]
+
+
+def _is_simple(value: Any, levels: int) -> bool:
+    """Recognizes a few numbers and strings, for which creating a pickler would cost more than the pickling."""
+    kind = type(value)
+    if kind in _ATOMS:
+        return True
+    if levels == 0 or (kind is not tuple and kind is not dict) or len(value) > 8:
+        return False
+    for item in value if kind is tuple else (*value, *value.values()):  # noqa: SIM110
+        if not _is_simple(item, levels - 1):
+            return False
+    return True
 
 
 def dump_code(code: object, what: str) -> bytes:

@@ -112,8 +112,10 @@ class Worker:
             return self._failure(error)
         finally:
             for stream in (sys.stdout, sys.stderr):
-                with suppress(Exception):  # The user's code may have closed or replaced it.
+                try:  # noqa: SIM105
                     stream.flush()
+                except Exception:  # The user's code may have closed or replaced it.
+                    pass
 
     def _failure(self, error: BaseException) -> tuple[Header, list[Parts]]:
         what, host = self._order["what"], self._order["host"]
@@ -211,7 +213,7 @@ def main() -> None:
     del sys.path[0]
     os.set_inheritable(_CHANNEL, False)
     os.set_blocking(_CHANNEL, True)
-    connection = link.Link(Channel(socket.socket(fileno=_CHANNEL)))
+    connection = link.Link(Channel(socket.socket(fileno=_CHANNEL)), is_worker=True)
     link.use(connection)
     sources.install_finder()
     for name, descriptor in (("stdout", 1), ("stderr", 2)):

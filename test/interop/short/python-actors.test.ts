@@ -42,6 +42,15 @@ t.test('actors in Python', { skip, timeout: 400_000 }, async t => {
     t.equal(await run(`${tally}print(Visits.at('a').add())`), '2\n')
   })
 
+  await t.test('a program whose node has stopped between two calls connects again', async t => {
+    const text = await run(`${tally}Visits.at('again').add()
+node = int(os.popen(f'pgrep -P {os.getpid()} -f private-nod[e]').read())
+os.kill(node, 15)
+os.waitid(os.P_PID, node, os.WEXITED | os.WNOWAIT)
+print(Visits.at('again').add())`)
+    t.equal(text, '2\n')
+  })
+
   const flags = (host: Host) => ['--python', '--allow-requirements', '--label', `host=${host.name}`]
   const home = await startNode(a, [...flags(a), '--http', '8470'])
   const second = await startNode(b, flags(b), { invitedBy: home })
