@@ -5,7 +5,7 @@ import { TRAIT_NAMES } from './traits.ts'
 
 type Files = Record<string, string | Entry | undefined>
 
-const script = { ...generateScript(1, ['tracked']), name: 'own', folder: 'own' }
+const script = { ...generateScript(1, ['tracked']), name: 'own', folder: 'own', isIgnored: true }
 const KEPT = 'runs/job-1/replaced-files/own'
 const BEFORE = { 'train.py': 'code', 'own/log': 'a\n', 'own/best': 'old', 'own/stale': 'stale' }
 const [PLAIN_FOLDER, JOB_FOLDER] = ['own/2030-01-01_10-00-09', 'own/2030-01-01_10-00-00']
@@ -29,7 +29,7 @@ function verdictWith(planted: Files, evidence: Partial<Evidence> = {}, judged = 
   const actual = treeOf({ ...resultsIn(JOB_FOLDER), [`${KEPT}/best`]: 'old', [`${KEPT}/stale`]: 'stale', ...planted })
   const trees = { before: treeOf(BEFORE), expected: treeOf(resultsIn(PLAIN_FOLDER)), actual }
   const job = { log: '', raised: [], names: ['own', 'neighbor'] }
-  return verdictOf(compare(judged, { ...trees, ...job, excuse: 'anything', ...evidence }))
+  return verdictOf(compare(judged, { ...trees, ...job, excuse: 'private', ...evidence }))
 }
 
 t.test("a job is right despite another time in its folder's name, and despite another script's difference", async t => {
@@ -67,8 +67,8 @@ t.test('only a warning with the path names a difference', async t => {
 
 t.test('a warning excuses only what the scenario allows, and never the loss of an earlier file', async t => {
   const log = 'warning: lost own'
-  for (const excuse of ['nothing', 'private'] as const) t.equal(verdictWith({ 'own/log': 'a\n' }, { log, excuse }), 'unexcused')
-  t.equal(verdictWith({ 'own/log': 'a\n' }, { log, excuse: 'private' }, { ...script, isIgnored: true }), 'named')
+  for (const excuse of ['nothing', 'outside'] as const) t.equal(verdictWith({ 'own/log': 'a\n' }, { log, excuse }), 'unexcused')
+  t.equal(verdictWith({ 'own/log': 'a\n' }, { log }, { ...script, isIgnored: false }), 'unexcused')
   t.equal(verdictWith({ [`${KEPT}/best`]: undefined }, { log }), 'silent')
 })
 

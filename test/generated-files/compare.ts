@@ -22,7 +22,7 @@ export interface Raised {
 }
 
 /** What may differ if a warning names it. `private` is what only the submitter's machine has: ignored files and places outside the project. */
-export type Excuse = 'nothing' | 'outside' | 'private' | 'anything'
+export type Excuse = 'nothing' | 'outside' | 'private'
 
 export interface Evidence {
   before: Tree
@@ -70,7 +70,7 @@ export function compare(script: Script, evidence: Evidence): Finding[] {
 
   const isOutside = script.folder.startsWith('../')
   const isPrivate = isOutside || (script.isIgnored && before.has(script.folder))
-  const isExcused = { nothing: false, outside: isOutside, private: isPrivate, anything: true }[evidence.excuse]
+  const isExcused = { nothing: false, outside: isOutside, private: isPrivate }[evidence.excuse]
   const warnings = evidence.log.split('\n').filter(line => /^(warning|error)\b/.test(line))
   const mayBeUnlisted = isExcused && warnings.some(warning => SHORTENED.test(warning))
   const judge = (path: string, text: string, otherwise: Verdict): Finding => {
