@@ -124,16 +124,22 @@ def rate_from(value):
     return script_with(step_end=f"optimizer.param_groups[0]['lr'] = 0.1 / (1 + job.mean({value}.square().mean().item()))")
 
 
-@pytest.mark.parametrize(("value", "trainers"), [("model[0].weight", 2), ("out", 1)])
-def test_an_interrupted_mean_is_survived_if_no_other_value_is_needed(tmp_path, value, trainers):
-    script = rate_from(value)
-    assert_as_plain(tmp_path, script, lambda folder: losing_a_mean(script, folder, trainers, 2))
+def test_an_interrupted_mean_is_survived_by_the_only_trainer(tmp_path):
+    script = rate_from("out")
+    assert_as_plain(tmp_path, script, lambda folder: losing_a_mean(script, folder, 1, 2))
 
 
-@pytest.mark.parametrize("steps_before", [0, 2])
-def test_a_trainer_gives_up_its_state_if_a_mean_lacks_the_value_of_another(tmp_path, steps_before):
+@pytest.mark.parametrize(("value", "steps_before"), [("out", 0), ("out", 2), ("(out * (step.number == 2))", 2)])
+def test_a_trainer_gives_up_its_state_if_a_mean_lacks_the_value_of_another(tmp_path, value, steps_before):
     with pytest.raises(ScriptError, match=r"^a trainer was lost during job\.mean"):
-        losing_a_mean(rate_from("out"), tmp_path, 2, steps_before)
+        losing_a_mean(rate_from(value), tmp_path, 2, steps_before)
+
+
+def test_a_mean_before_the_first_step_is_that_of_plain_python(tmp_path):
+    """Nothing has been divided by then, also on a trainer that joins or resumes."""
+    mean = "job.mean(model(loader.dataset.tensors[0]).square().mean().item())"
+    script = script_with(top=f"first = {mean}", epoch_start=f"optimizer.param_groups[0]['lr'] = 0.1 * first / {mean}", at_end="first")
+    assert assert_as_plain(tmp_path, script, through(CHURN, script)) == []
 
 
 LARGE_COUNTER = dict(setup="import numpy\ncounts = numpy.zeros(10**7)", steps=", micro_batch_size=4")

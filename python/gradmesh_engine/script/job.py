@@ -84,7 +84,6 @@ class Job:
         self._is_training = self._has_steps = self._wants_stop = False
         # The latest step after which a call of `stop` has had no effect.
         self._put_off_step: int | None = None
-        self._mean_sites: dict[tuple[Any, ...], collectives.CallSite] = {}
 
     @property
     def step(self) -> int:
@@ -513,7 +512,10 @@ class Job:
             weight = self.runner.own_samples if computing is None else len(computing.micro_batch.positions)
         if not 0 <= weight < math.inf:
             raise UsageError(f"the weight in job.mean() is {weight}; it must be a finite number of at least 0")
-        return self._mean(value, float(weight), "job.mean()", self._mean_site())
+        # An interrupted step is repeated anyway, and local steps never have the result of plain Python.
+        group = self.runner.group()
+        needs_all = group is not None and group[1] > 1 and not (self._settings.has_local_steps or self.is_asynchronous)
+        return self._mean(value, float(weight), "job.mean()", needs_all)
 
     def all_gather(self, rows: torch.Tensor) -> torch.Tensor:
         """Returns the rows of all trainers in the order of the batch. It is differentiable.
@@ -590,20 +592,13 @@ class Job:
         """Runs when the script's code between two steps has ended. `mesh verify` pauses here."""
         return self.trainer.wait_for_step()
 
-    def _mean_site(self) -> collectives.CallSite | None:
-        """An interrupted step is repeated anyway, and local steps never have the result of plain Python."""
-        group = self.runner.group()
-        if group is None or group[1] <= 1 or self._settings.has_local_steps or self.is_asynchronous:
-            return None
-        return self._mean_sites.setdefault(tuple((frame.f_code, frame.f_lasti) for frame in user_frames()), collectives.CallSite())
-
-    def _mean(self, value: Any, weight: float, name: str, site: collectives.CallSite | None = None) -> Any:
+    def _mean(self, value: Any, weight: float, name: str, needs_all: bool = False) -> Any:
         tensor = value.detach() if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=torch.float64)
         tensor = tensor if tensor.is_floating_point() else tensor.double()
         group = self.runner.group()
         if group is not None:
             has_left_steps = self._step_loop is None and self._has_steps and self._state.epoch == self._state.position.epoch
-            tensor = collectives.mean(group[0], tensor, weight, group[1] or None, name, has_left_steps, site)
+            tensor = collectives.mean(group[0], tensor, weight, group[1] or None, name, has_left_steps, needs_all)
         return tensor if isinstance(value, torch.Tensor) else tensor.tolist()
 
     def _evaluators(self) -> Evaluators | None:

@@ -36,7 +36,8 @@ async function trainThroughKill(t: Test, strategy: string): Promise<string> {
   if (id === undefined) throw new Error(output)
   const job = new SplitJob([node], id)
   await job.trains(4)
-  await until('the second round of local steps', () => job.step() > 9, 300_000)
+  // A loss during the `job.mean` after step 10 would make the job return to its start.
+  await until('the second round of local steps', () => job.step() > 10, 300_000)
   await job.kill([0, 0])
   await job.trains(4)
   rmSync(slow)

@@ -1,6 +1,6 @@
 // A script's `job.mean` and `job.all_gather`, and the adapters' exchanges, are all sums, for which the code between two steps counts as a
 // step of its own. A sum that a change of the group interrupts gives NaN. Inside a step, the script then finishes with substitute rows, and
-// the trainer discards the attempt. For `job.mean` between two steps, see `CallSite` in script/gradients/collectives.py.
+// the trainer discards the attempt. For `job.mean` between two steps, see `mean` in script/gradients/collectives.py.
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { GroupMember } from '../../../jobs/records.ts'
 import { encodeMessage, type StatisticsMessage } from '../network/messages.ts'

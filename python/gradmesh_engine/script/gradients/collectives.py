@@ -11,8 +11,6 @@ from ...errors import PeerLostError, UsageError, logger
 
 # It gives NaN in all places if the group of trainers changes meanwhile.
 Allreduce = Callable[[torch.Tensor], torch.Tensor]
-# Two devices may compute the same value with this relative difference.
-_ROUNDING = 1e-5
 
 
 def _sum(allreduce: Allreduce, values: torch.Tensor, caller: int = 0) -> tuple[torch.Tensor, int] | None:
@@ -21,29 +19,8 @@ def _sum(allreduce: Allreduce, values: torch.Tensor, caller: int = 0) -> tuple[t
     return None if sums[-1].isnan() else (sums[:-1].view(values.shape), int(sums[-1]))
 
 
-class CallSite:
-    """A place in the script's code between two steps that calls `job.mean`. It decides what happens if a trainer is lost in that call.
-
-    If the trainers have always had the same value here, as after a validation on all data, this trainer's own value is the mean. Otherwise
-    the lost value is needed. A script cannot go back, so this trainer gives up its state and restarts. The job then continues with the
-    state of a trainer that has got the mean, or else from its last checkpoint.
-    """
-
-    def __init__(self) -> None:
-        # It is None until another trainer has contributed to a mean.
-        self._is_same_on_all: bool | None = None
-
-    def compare(self, own: torch.Tensor, result: torch.Tensor) -> None:
-        if self._is_same_on_all is not False:
-            self._is_same_on_all = torch.allclose(own, result, rtol=_ROUNDING, atol=0)
-
-    def check_own_value(self) -> None:
-        if not self._is_same_on_all:
-            raise PeerLostError("a trainer was lost during job.mean(), so this one restarts; the job may return to its last checkpoint")
-
-
 def mean(
-    allreduce: Allreduce, value: torch.Tensor, weight: float, callers: int | None, name: str, may_be_fewer: bool, site: CallSite | None
+    allreduce: Allreduce, value: torch.Tensor, weight: float, callers: int | None, name: str, may_be_fewer: bool, needs_all: bool
 ) -> torch.Tensor:
     """Returns the weighted mean of the trainers' values.
 
@@ -51,16 +28,20 @@ def mean(
         callers: The number of trainers that must take part. Within a step it is None, because some may have no samples.
         name: The script's call, for messages.
         may_be_fewer: Whether this trainer has left a loop, which the others may not have done.
-        site: Without it, the result is this trainer's own value if the group changes.
+        needs_all: Whether this trainer's own value is no substitute if the group changes.
+
+    Raises:
+        PeerLostError: If a value that is needed has been lost. A script cannot go back, so this trainer gives up its state and restarts.
+            The job then continues with the state of a trainer that has got the mean, or else from its last checkpoint.
     """
     own = value.detach().to("cpu", torch.float64).flatten()
     # A trainer without samples may have NaN.
     weighted = own * weight if weight > 0 else torch.zeros_like(own)
     result = _sum(allreduce, torch.cat([weighted, own.new_tensor([weight])]), int(callers is not None))
     if result is None:
-        if site is not None:
-            site.check_own_value()
-        elif callers is not None:
+        if needs_all:
+            raise PeerLostError("a trainer was lost during job.mean(), so this one restarts; the job may return to its last checkpoint")
+        if callers is not None:
             logger.info(f"{name} uses this trainer's own value once, because the group of trainers has changed during the call")
         return value.detach()
     sums, count = result
@@ -68,8 +49,6 @@ def mean(
         if may_be_fewer:
             return value.detach()
         raise UsageError(f"only some of the trainers have called {name}; call it outside of conditions such as 'if job.is_main'")
-    if site is not None and sums[-1] > weight:
-        site.compare(own, sums[:-1] / sums[-1])
     return (sums[:-1] / sums[-1]).view(value.shape).to(value)
 
 
