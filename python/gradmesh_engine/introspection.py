@@ -67,6 +67,11 @@ def is_numpy_array(value: Any) -> bool:
     return type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
 
 
+def is_writable_map(value: Any) -> bool:
+    """Whether a value is a NumPy array through which a file can be changed."""
+    return type(value) is getattr(sys.modules.get("numpy"), "memmap", None) and value.flags.writeable
+
+
 def storage_address(value: Any) -> int:
     """Returns the address of an ordinary tensor's storage, and 0 for any other value."""
     is_ordinary = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided

@@ -145,17 +145,48 @@ def test_a_mean_before_the_first_step_is_that_of_plain_python(tmp_path):
 LARGE_COUNTER = dict(setup="import numpy\ncounts = numpy.zeros(10**7)", steps=", micro_batch_size=4")
 
 
-def test_trials_leave_no_count_in_a_large_array(tmp_path):
-    script = script_with(**LARGE_COUNTER, inner="counts[7] += len(x)", at_end="int(counts[7])")
+def mapped_counter(size):
+    setup = f"import numpy, tempfile\ncounts = numpy.memmap(tempfile.TemporaryFile(), numpy.int64, 'w+', shape={size})"
+    return LARGE_COUNTER | {"setup": setup}
+
+
+ARRAYS = pytest.mark.parametrize("array", [LARGE_COUNTER, mapped_counter(10**6)], ids=["large", "mapped"])
+
+
+@ARRAYS
+@pytest.mark.parametrize("inner", ["counts[7] += len(x)", "numpy.add.at(counts, y.numpy(), 1)"])
+def test_trials_leave_no_count_in_a_large_array(tmp_path, array, inner):
+    script = script_with(**array, inner=inner, at_end="int(counts.sum())")
     assert assert_as_plain(tmp_path, script, through(Schedule(1), script)) == []
     # Plain Python runs the same trials.
     assert torch.load(tmp_path / "job/result.pt")[0][1] == [90]
 
 
-def test_a_trial_that_changes_a_large_array_in_another_way_stops_the_job():
-    script = script_with(**LARGE_COUNTER, inner="numpy.add.at(counts, y.numpy(), 1)")
+@ARRAYS
+def test_a_trial_that_changes_a_large_array_in_another_way_stops_the_job(array):
+    script = script_with(**array, inner="first = counts[:3]\nfirst += 1")
     with LocalJob(script) as job, pytest.raises(ScriptError, match=r"has changed the array 'counts'.*pass --accept-differences$"):
         job.finish()
+
+
+@ARRAYS
+def test_a_large_array_that_several_trainers_write_stops_the_job(array):
+    script = script_with(setup=array["setup"], inner="if not step.is_trial:\n    numpy.add.at(counts, y.numpy(), 1)", at_end="counts.sum()")
+    with LocalJob(script, 2) as job, pytest.raises(ScriptError, match=r"changes 'counts', which the trainers can combine only"):
+        job.finish()
+
+
+def test_a_small_mapped_counter_covers_all_trainers(tmp_path):
+    script = script_with(setup=mapped_counter(3)["setup"], inner="numpy.add.at(counts, y.numpy(), 1)", at_end="counts.tolist(), str(type(counts))")
+    assert assert_as_plain(tmp_path, script, through(Schedule(2), script)) == []
+
+
+def test_a_map_beyond_the_memory_stops_the_job_before_a_trial_unless_the_script_guards_it(tmp_path):
+    with LocalJob(script_with(**mapped_counter(2**28), inner="counts[7] += len(x)")) as job:
+        with pytest.raises(ScriptError, match=r"would change the array 'counts'.*if not step\.is_trial"):
+            job.finish()
+    script = script_with(**mapped_counter(2**28), inner="if not step.is_trial:\n    counts[7] += len(x)", at_end="int(counts[7])")
+    assert assert_as_plain(tmp_path, script, through(Schedule(1), script)) == []
 
 
 def test_large_data_is_not_copied_for_a_trial(tmp_path):

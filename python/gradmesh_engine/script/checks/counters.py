@@ -15,10 +15,11 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.data import Dataset
 
 from ...compat.torch import own_buffers, own_parameters, version_of
 from ...data.generators import is_generator, set_state, state_of
-from ...introspection import Walk, is_numpy_array, refill, storage_address
+from ...introspection import Walk, is_numpy_array, is_writable_map, refill, storage_address
 from ...step.noise import ConstantNoise
 from ...user_code import has_user_class, is_user_file, user_frames
 from .large_arrays import LargeArrays
@@ -85,7 +86,7 @@ class Snapshot:
         numbers: The plain numbers among them, by their paths, except for readings of a clock.
         advanced: After `restore`: the paths of the iterators that have given values.
         drawn: The same for random generators.
-        uncopied: Until `restore`: the NumPy arrays that are too large to be copied in any case, with their paths.
+        uncopied: Until `restore`: the NumPy arrays that are mapped, or too large to be copied in any case, with their paths.
     """
 
     def __init__(self, frames: list[FrameType]) -> None:
@@ -99,6 +100,8 @@ class Snapshot:
         # The tensors that nothing has written to yet, by the address of their memory.
         self._unwritten: dict[int, list[torch.Tensor]] = {}
         self._copied_bytes = 0
+        # The starts of the paths inside datasets, whose workers may fill a mapped cache at any time.
+        self._in_datasets: tuple[str, ...] = ()
         self._tallies: dict[str, Any] = {}
         for frame in frames:
             self._add_frame(frame)
@@ -187,6 +190,8 @@ class Snapshot:
                 self._tallies[path] = value.detach()
         elif is_numpy_array(value):
             self._add_numpy_array(path, value)
+        elif is_writable_map(value):
+            self.uncopied += [] if path.startswith(self._in_datasets) else [(path, value)]
         elif is_generator(value):
             self._undo.append(partial(self._restore_generator, path, value, state_of(value)))
         elif type(value) in (list, deque):
@@ -211,6 +216,8 @@ class Snapshot:
             self.numbers.setdefault(path, value)
 
     def _add_object(self, path: str, value: Any) -> None:
+        if isinstance(value, Dataset):
+            self._in_datasets += (f"{path}.",)
         if isinstance(value, nn.Module):
             # The step itself takes care of these.
             self._walk.claim(own_parameters(value))

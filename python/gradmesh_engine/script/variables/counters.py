@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ...differences import report_difference
-from ...introspection import is_numpy_array
+from ...introspection import is_numpy_array, is_writable_map
 from .combining import MISFITS, RULES, combine, is_close
 from .loop_source import LoopSource
 from .places import (
@@ -20,18 +20,18 @@ from .places import (
     Reading,
     Scope,
     calling_scopes,
-    is_array,
     is_time_since,
     name_of,
     overwrite,
     packed_floats,
     read_clocks,
     role_of,
+    unmapped,
     values_in,
     write,
 )
 
-_MUTABLE = ("array", "container", "dictionary", "object")
+_MUTABLE = ("array", "map", "container", "dictionary", "object")
 _REMEDY = "compute it after the inner loop, from step.loss or job.mean()"
 
 
@@ -107,7 +107,7 @@ class Counters:
     def begin_pass(self) -> None:
         if self._scopes and self._before is None:
             self._clocks = read_clocks()
-            self._before = {path: Reading(value, not self._is_temporary(path)) for path, value in values_in(self._scopes).items()}
+            self._before = {path: Reading(value, not self._is_temporary(path)) for path, value in self._values().items()}
 
     def take_changes(self, rules: dict[str, str] | None = None) -> Changes:
         """Returns the changes since `begin_pass`, and takes them back. `rules` are those of `find_rules`."""
@@ -115,7 +115,7 @@ class Counters:
         if readings is None:
             return {}
         changes: Changes = {}
-        for path, value in values_in(self._scopes).items():
+        for path, value in self._values().items():
             before = readings.get(path)
             if (change := self._change_of(path, before, value)) is None:
                 continue
@@ -123,6 +123,11 @@ class Counters:
             if change.how != "replaced":
                 write(self._scopes, path, before and before.restored(), removes=before is None)
         return _with_quotients(changes)
+
+    def _values(self) -> dict[Path, Any]:
+        """Another process may change a mapped array, so that counts only if the loop's source writes to it."""
+        values = values_in(self._scopes, with_maps=True)
+        return {path: value for path, value in values.items() if role_of(type(value)) != "map" or self._source.writes(path)}
 
     def _is_temporary(self, path: Path) -> bool:
         return path[1] in self._source.temporary
@@ -138,19 +143,19 @@ class Counters:
             if before is None:
                 return Change("appended" if isinstance(value, list) else "assigned", _detached(value))
             return Change("assigned", _detached(value)) if before.differs_from(value) else None
-        is_large = is_array(value) and before.contents is None
-        if self._is_temporary(path) or not (before.differs_from(value) or (is_large and is_numpy_array(value) and kind is not None)):
+        is_large = (is_numpy_array(value) or is_writable_map(value)) and before.contents is None
+        if self._is_temporary(path) or not (before.differs_from(value) or (is_large and (kind is not None or self._source.writes(path)))):
             return None
         if before.is_start_of(value):
             return Change("appended", _detached(list(itertools.islice(reversed(value), len(value) - before.size))[::-1]))
         if before.contents is None:
             return Change("lost", None)
-        return Change("written", value.detach().clone() if isinstance(value, torch.Tensor) else _detached(copy.copy(value)))
+        return Change("written", value.detach().clone() if isinstance(value, torch.Tensor) else _detached(copy.copy(unmapped(value))))
 
     def find_rules(self, parts: Sequence[Part], tolerance: float) -> dict[str, str]:
         """Returns the rules by the values' names, given the trials of a batch and its halves. That of a value without any is "other"."""
         whole, *halves = parts
-        present, rules = values_in(self._scopes), {}
+        present, rules = self._values(), {}
         for path in {path: None for part in parts for path in part.changes}:
             change = next(part.changes[path] for part in parts if path in part.changes)
             before = _start_of(change, present.get(path))
@@ -176,7 +181,7 @@ class Counters:
 
     def guess_rules(self, whole: Part) -> dict[str, str]:
         """Is like `find_rules` for a script that gathers rows, whose halves say nothing. Its values may cover the whole batch already."""
-        present, rules = values_in(self._scopes), {}
+        present, rules = self._values(), {}
         for path, change in whole.changes.items():
             value, before = change.value, _start_of(change, present.get(path))
             if isinstance(value, list) and change.how == "appended":
@@ -212,7 +217,7 @@ class Counters:
         """
         # One process computes rank 0 last.
         parts = parts[::-1] if has_ranks else parts
-        present, results, quotients = values_in(self._scopes), {}, {}
+        present, results, quotients = self._values(), {}, {}
         for path in {path: None for part in parts for path in part.changes}:
             changes = [part.changes[path] for part in parts if path in part.changes]
             change = changes[-1]
@@ -238,7 +243,7 @@ class Counters:
                 items.extend(change.value)
             elif not (change.how == "written" and overwrite(present.get(path), change.value)):
                 write(self._scopes, path, change.value)
-        present = values_in(self._scopes) if quotients else {}
+        present = self._values() if quotients else {}
         for path, (dividend, divisor) in quotients.items():
             write(self._scopes, path, present[dividend] / present[divisor])
         return None
@@ -266,7 +271,7 @@ def report_lost(parts: Sequence[Part]) -> None:
 
 
 def _start_of(change: Change, value: Any) -> Any:
-    return None if change.how in ("appended", "replaced") else list(value) if isinstance(value, deque) else value
+    return None if change.how in ("appended", "replaced") else list(value) if isinstance(value, deque) else unmapped(value)
 
 
 def _value_in(part: Part, path: Path, change: Change, before: Any) -> Any:

@@ -15,6 +15,8 @@ from .places import Path
 # Whether a value is added to, is computed from its earlier value in another way, or is replaced whatever it was.
 Kind = Literal["added", "dependent", "replaced"]
 _CLOCKS = {"time", "perf_counter", "monotonic", "now"}
+# These functions of NumPy change their first argument, as does the method `at` of a ufunc.
+_IN_PLACE = {"copyto", "put", "putmask", "place", "put_along_axis", "fill_diagonal"}
 
 
 class LoopSource:
@@ -24,7 +26,8 @@ class LoopSource:
         mentioned: The names of all variables in that code.
         assigned: The variables, attributes and keys that it assigns or whose items it assigns, by their last names.
         temporary: The variables that each pass assigns before it reads them.
-        written: The last names of the values that it changes in place, by assigning their items or with an operator such as `+=`.
+        written: The last names of the values that it changes in place, through their items, an operator such as `+=`, or a call of NumPy.
+        knows_trials: Whether it reads `is_trial`.
     """
 
     def __init__(self, frame: FrameType) -> None:
@@ -37,7 +40,7 @@ class LoopSource:
         self.written: set[Any] = set()
         self.assigned: dict[Any, Kind] = dict.fromkeys(stored, "replaced")
         variables = {**frame.f_globals, **frame.f_locals}
-        self.reads_clock = False
+        self.reads_clock = self.knows_trials = False
         # The list grows by the definitions that the code leads to.
         for node in nodes:
             self._note(node)
@@ -51,9 +54,16 @@ class LoopSource:
         names = (key.removeprefix(".") if isinstance(key, str) else key for key in reversed(path[1:]))
         return next((self.assigned[name] for name in names if name in self.assigned), None)
 
+    def writes(self, path: Path) -> bool:
+        """Whether it changes the value at a path in place."""
+        return any(key.removeprefix(".") in self.written for key in path[1:] if isinstance(key, str))
+
     def _note(self, node: ast.AST) -> None:
         if isinstance(node, ast.Call):
             self.reads_clock |= _last_name(node.func) in _CLOCKS
+            self.written.update(map(_last_name, _changed_by(node)))
+        elif isinstance(node, ast.Attribute):
+            self.knows_trials |= node.attr == "is_trial"
         elif isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store):
             self.written.add(_last_name(node))
         elif isinstance(node, ast.AugAssign):
@@ -75,6 +85,15 @@ class LoopSource:
         name = _last_name(target)
         before = self.assigned.get(name, "replaced")
         self.assigned[name] = before if kind == "replaced" or before == "dependent" else kind
+
+
+def _changed_by(call: ast.Call) -> list[ast.expr]:
+    changed = [keyword.value for keyword in call.keywords if keyword.arg == "out"]
+    if not isinstance(function := call.func, ast.Attribute):
+        return changed
+    if function.attr == "at" or (function.attr in _IN_PLACE and _last_name(function.value) in ("np", "numpy")):
+        return changed + call.args[:1]
+    return [*changed, function.value] if function.attr in ("fill", "put") else changed
 
 
 def _is_same(target: ast.AST, node: ast.AST) -> bool:

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from ...compat.torch import version_of
 from ...errors import UsageError
-from ...introspection import is_numpy_array, refill
+from ...introspection import is_numpy_array, is_writable_map, refill
 from ...user_code import is_user_class, is_user_file
 from ..objects.packing import PackedState
 from .liveness import live_names, names_read_elsewhere
@@ -104,8 +104,8 @@ class Reading:
         elif isinstance(value, torch.Tensor) and not value.is_inference():
             self.size = version_of(value)
             self.contents = value.detach().clone() if is_restorable and value.numel() <= MAX_COPIED_VALUES else None
-        elif is_numpy_array(value) and value.size <= MAX_COPIED_VALUES:
-            self.contents = value.copy()
+        elif (is_numpy_array(value) or is_writable_map(value)) and value.size <= MAX_COPIED_VALUES:
+            self.contents = unmapped(value).copy()
 
     def differs_from(self, value: Any) -> bool:
         if value is not self.value:
@@ -142,6 +142,7 @@ def _last_items(items: Any, end: int) -> list[Any]:
 
 def overwrite(target: Any, contents: Any) -> bool:
     """Gives a container or an array other contents, because the script may hold it elsewhere too. Returns whether they fit."""
+    target = unmapped(target)
     if any(isinstance(target, kind) and isinstance(contents, kind) for kind in ((list, deque), set, dict)):
         refill(target, contents)
     elif is_array(target) and type(target) is type(contents) and target.shape == contents.shape:
@@ -151,7 +152,7 @@ def overwrite(target: Any, contents: Any) -> bool:
     return True
 
 
-def values_in(scopes: dict[str, Scope], skipped: Iterable[Any] = ()) -> dict[Path, Any]:
+def values_in(scopes: dict[str, Scope], skipped: Iterable[Any] = (), with_maps: bool = False) -> dict[Path, Any]:
     """Returns the values by their paths. A container that has several paths appears under the first.
 
     It runs in each step, so it calls no function of its own for a number or for an object of a library.
@@ -165,7 +166,7 @@ def values_in(scopes: dict[str, Scope], skipped: Iterable[Any] = ()) -> dict[Pat
     # The list grows by the parts of what it has.
     for path, value in waiting:
         role = role_of(type(value))
-        if role == "value" or (role == "array" and is_array(value)):
+        if role == "value" or (role == "array" and is_array(value)) or (role == "map" and with_maps and is_writable_map(value)):
             found[path] = value
         elif role in ("container", "dictionary", "object") and id(value) not in seen:
             seen.add(id(value))
@@ -179,7 +180,7 @@ def values_in(scopes: dict[str, Scope], skipped: Iterable[Any] = ()) -> dict[Pat
 
 
 def _role_of(kind: Any) -> str | None:
-    """Returns "value", "array", "container", "dictionary" or "object". Only the last two are looked into, and a module is a value."""
+    """Returns "value", "array", "map", "container", "dictionary" or "object". The last two are looked into, and a module is a value."""
     module = str(kind.__module__)
     if issubclass(kind, dict):
         return "dictionary" if module in ("builtins", "collections") else "container"
@@ -187,6 +188,8 @@ def _role_of(kind: Any) -> str | None:
         return "container"
     if kind is torch.Tensor or (module, kind.__name__) == ("numpy", "ndarray"):
         return "array"
+    if (module, kind.__name__) == ("numpy", "memmap"):
+        return "map"
     if issubclass(kind, Number | str | tuple | PurePath | None) or (issubclass(kind, nn.Module) and not module.startswith("torchmetrics.")):
         return "value"
     if issubclass(kind, type | torch.Tensor | Dataset | DataLoader | Sampler | Optimizer):
@@ -237,6 +240,11 @@ def is_array(value: Any) -> bool:
     if type(value) is torch.Tensor:
         return value.layout == torch.strided and not (value.requires_grad and value.is_leaf)
     return is_numpy_array(value)
+
+
+def unmapped(value: Any) -> Any:
+    """Returns a plain array with the memory of a mapped one, and any other value as it is."""
+    return value.__array__() if is_writable_map(value) else value
 
 
 def packed_floats(value: Any) -> float:
