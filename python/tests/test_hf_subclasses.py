@@ -5,7 +5,7 @@ import math
 
 import pytest
 import torch
-from local_job import LocalJob, train, train_through_churn
+from local_job import LocalJob, ScriptError, train, train_through_churn
 from problems import assert_same, distance
 
 datasets = pytest.importorskip("datasets")
@@ -81,6 +81,13 @@ def test_grpo_takes_turns_if_it_normalizes_the_rewards_of_a_whole_step():
     expected = reinforce(GRPOTrainer, scale_rewards="batch")
     assert distance(expected, reinforce(GRPOTrainer)) > 1e-3
     assert_same(train(lambda: reinforce(adapted(GRPOTrainer), scale_rewards="batch"), 2)[0], expected)
+
+
+def test_grpo_with_several_ranks_stops_if_it_normalizes_whole_steps_and_its_advice_is_right():
+    script = functools.partial(reinforce, adapted(GRPOTrainer), scale_rewards="batch")
+    with pytest.raises(ScriptError, match=r"normalized over each rank's batch.*; pass --ranks 1;"):
+        train(script, 2, ranks=2)
+    assert_same(train(script, 2, ranks=1)[0], reinforce(GRPOTrainer, scale_rewards="batch"))
 
 
 def test_grpo_trains_on_the_same_completions_for_several_iterations():
