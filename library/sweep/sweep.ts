@@ -11,6 +11,7 @@ import type { JobSpec } from '../../node/service-types.ts'
 import { isRefusedProgram, loopOf } from '../../training/spec/index.ts'
 import { plainSpecOf } from '../../training/torchrun/plain.ts'
 import { writeRunFile } from '../run-folder.ts'
+import { SweepData } from './data.ts'
 import type { Round } from './halving.ts'
 import { InputFiles } from './inputs.ts'
 import { printedNames, scoreOf } from './plain-trials.ts'
@@ -98,6 +99,7 @@ class Sweep {
   readonly #runner: JobRunner
   readonly #store: TrialStore
   readonly #inputs = new InputFiles()
+  readonly #data: SweepData
   /** The key of each trial's job in each round. */
   readonly #keys: string[][] = []
   /** The latest outcome of each trial. */
@@ -110,10 +112,12 @@ class Sweep {
     this.#options = options
     this.#runner = runner
     this.#store = new TrialStore(options.out)
+    this.#data = new SweepData(options.out)
   }
 
   async run(): Promise<SweepResult> {
-    const { rounds, plain, signal } = this.#options
+    const { rounds, plain, warn, signal } = this.#options
+    const onChange = (file: string) => warn(`${file} has changed, so the trials that may read it run again`)
     for (const { spec } of this.#trials) {
       // These settings do not affect the result.
       const {
@@ -127,13 +131,14 @@ class Sweep {
         localGpus,
         ...settings
       } = spec
-      const files = await this.#inputs.digestsOf(spec, signal)
+      const files = [...(await this.#inputs.digestsOf(spec, signal)), ...(await this.#data.changesOf(spec, onChange))]
       const variables = Object.keys(shell?.values ?? {}).length > 0 && { shell: shell!.values }
       const gpus = localGpus !== undefined && localGpus > 1 && { localGpus }
       const keys: string[] = []
       for (const { budget } of rounds) keys.push(hashOf({ ...settings, ...variables, ...gpus, ...budget }, files, keys.at(-1)))
       this.#keys.push(keys)
     }
+    this.#data.save()
     const plainKeys = plain === undefined ? [] : this.#keys.map(keys => hashOf('plain', keys[0]))
     await this.#runner.stopOthers(new Set([...this.#keys.flat(), ...plainKeys]), signal)
 
@@ -225,7 +230,7 @@ class Sweep {
       label: `${name.slice(0, 32)} trial ${trial}${rounds.length > 1 ? ` round ${round + 1}` : ''}`,
       spec: (plainSpec as JobTask['spec'] | undefined) ?? spec,
       check: async ({ data }) => {
-        const changed = await this.#inputs.changed(spec)
+        const changed = (await this.#inputs.changed(spec)) ?? (await this.#data.changed(spec))
         if (changed !== undefined)
           problem = `${changed} has changed during the sweep; repeat the command to run its trials with the new file`
         if (data?.samples.test === 0 && !loopOf(spec).scoresModel)

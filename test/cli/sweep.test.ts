@@ -1,7 +1,7 @@
 // starts processes
 import { once } from 'node:events'
-import { existsSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
-import { join } from 'node:path'
+import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
 import t, { type Test } from 'tap'
 import { InvalidParametersError } from '../../common/index.ts'
 import type { JobSpec, JobStatus } from '../../node/service-types.ts'
@@ -191,6 +191,60 @@ t.test('results of different versions of a model file are not mixed', async t =>
   mesh.outcome = trained
   t.equal(await sweep(...flags), 0)
   t.same([rates(), mesh.running], [[1, 2, 1, 2], []])
+})
+
+t.test('results from different data are not mixed', async t => {
+  const { world, mesh, sweep, rates } = await machine(t)
+  const write = (name: string, text: string) => writeFileSync(join(world.folder, name), text)
+  for (const name of ['a.csv', 'b.csv', 'held.csv']) write(name, 'x,y\n1,0\n')
+  const flags = ['--vary', 'data=a.csv,b.csv', '--test-data', 'held.csv', '--jobs', '1']
+  const submissions = async (code = 0): Promise<number> => {
+    const before = rates().length
+    t.equal(await sweep(...flags), code, world.stderr.text)
+    return rates().length - before
+  }
+  t.equal(await submissions(), 2)
+  write('a.csv', 'x,y\n1,0\n')
+  t.equal(await submissions(), 0, 'the same content is no change')
+  write('b.csv', 'x,y\n1,1\n')
+  t.equal(await submissions(), 1)
+  t.match(world.stderr.text, /b.csv has changed, so/)
+  write('held.csv', 'x,y\n2,1\n')
+  mesh.outcome = spec => {
+    write('b.csv', 'x,y\n3,1\n')
+    return trained(spec)
+  }
+  await submissions(2)
+  t.match(world.stderr.text, /b.csv has changed during the sweep/)
+  t.equal(await submissions(), 1)
+})
+
+t.test("a script's trials run again if a file that it names has changed, unless they write that file", async t => {
+  const { world, mesh } = await machine(t)
+  const write = (name: string, text: string) => {
+    mkdirSync(dirname(join(world.folder, name)), { recursive: true })
+    writeFileSync(join(world.folder, name), text)
+  }
+  const data = ['data/rows/1.csv', 'labels.txt', 'vocabulary.txt']
+  for (const name of [...data, 'saved/best.pt', 'notes.md']) write(name, 'first')
+  write('.gitignore', 'data\n')
+  write('train.py', 'import gradmesh\nrows = glob(f"data/{kind}/*.csv")\ntorch.save(model, os.path.join("saved", "best.pt"))\n')
+  write('settings.yaml', 'words: vocabulary.txt\n')
+  mesh.outcome = () => ({ state: 'done', loss: 1 })
+  const submissions = async (): Promise<number> => {
+    const before = mesh.submitted.length
+    t.equal(await world.mesh(...'sweep train.py --vary lr=1 --out runs/s -- --labels=labels.txt'.split(' ')), 0, world.stderr.text)
+    const trials = readdirSync(join(world.folder, 'runs/s/trials'))
+    for (const trial of trials) write(`runs/s/trials/${trial}/project-files/saved/best.pt`, "the trial's")
+    return mesh.submitted.length - before
+  }
+  t.equal(await submissions(), 1)
+  for (const name of ['saved/best.pt', 'saved/other.pt', 'notes.md']) write(name, 'from another run')
+  t.equal(await submissions(), 0)
+  for (const name of [...data, 'data/rows/2.csv']) {
+    write(name, 'the second')
+    t.equal(await submissions(), 1, name)
+  }
 })
 
 t.test('a mistake gets one line and exit code 2 before anything is submitted or written', async t => {
