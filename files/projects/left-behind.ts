@@ -40,7 +40,8 @@ export async function describeLeftBehind(project: string, behind: readonly Entry
     } else if (type === 'folder') {
       const names = await scriptEntriesOf(file)
       described[keyOf(path)] = { entries: names.length }
-      for (const name of names.slice(0, MAX_DESCRIBED - queue.length)) queue.push(...[entryAt(project, join(path, name)) ?? []].flat())
+      const inner = names.slice(0, MAX_DESCRIBED - queue.length).map(name => join(path, name))
+      for (const own of await withoutListed(project, inner)) queue.push(...[entryAt(project, own) ?? []].flat())
     }
   }
   return described

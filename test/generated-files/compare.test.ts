@@ -1,5 +1,5 @@
 import t from 'tap'
-import { compare, type Entry, type Evidence, type Tree, verdictOf } from './compare.ts'
+import { compare, type Entry, type Evidence, stopOf, type Tree, verdictOf } from './compare.ts'
 import { generateScript } from './script.ts'
 import { TRAIT_NAMES } from './traits.ts'
 
@@ -70,6 +70,16 @@ t.test('a warning excuses only what the scenario allows, and never the loss of a
   for (const excuse of ['nothing', 'outside'] as const) t.equal(verdictWith({ 'own/log': 'a\n' }, { log, excuse }), 'unexcused')
   t.equal(verdictWith({ 'own/log': 'a\n' }, { log }, { ...script, isIgnored: false }), 'unexcused')
   t.equal(verdictWith({ [`${KEPT}/best`]: undefined }, { log }), 'silent')
+})
+
+t.test("a job may stop only for a file that the user has in the script's ignored folder", async t => {
+  const stopFor = (path: string, isIgnored = true) =>
+    stopOf({ ...script, isIgnored }, treeOf(BEFORE), `error: the script uses a, ${path}, which has not travelled; pass --share own`)
+      ?.verdict
+  t.same(
+    [stopFor('own/log'), stopFor('own/new'), stopFor('train.py'), stopFor('own/log', false)],
+    ['stopped', undefined, undefined, undefined]
+  )
 })
 
 t.test('an exception fails only its own script', async t => {

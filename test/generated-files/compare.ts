@@ -36,7 +36,7 @@ export interface Evidence {
 }
 
 /** From the best to the worst. `named` and `unexcused` both differ with a warning, but only the first passes. */
-export const VERDICTS = ['right', 'named', 'unexcused', 'silent', 'failed'] as const
+export const VERDICTS = ['right', 'stopped', 'named', 'unexcused', 'silent', 'failed'] as const
 export type Verdict = (typeof VERDICTS)[number]
 
 export interface Finding {
@@ -57,7 +57,7 @@ export function verdictOf(findings: Finding[]): Verdict {
 }
 
 export function passes(findings: Finding[]): boolean {
-  return ['right', 'named'].includes(verdictOf(findings))
+  return ['right', 'stopped', 'named'].includes(verdictOf(findings))
 }
 
 export function compare(script: Script, evidence: Evidence): Finding[] {
@@ -102,6 +102,13 @@ export function compare(script: Script, evidence: Evidence): Finding[] {
     findings.push(judge(isTrueCopy ? source : path, `${path} ${describe(wanted, found)}`, 'silent'))
   }
   return findings
+}
+
+/** A job may stop for an ignored file of the user's that the script needs on another machine, if its error names that and the remedy. */
+export function stopOf({ folder, isIgnored }: Script, before: Tree, log: string): Finding | undefined {
+  const [, names = ''] = /^error: .*the script uses (.*), which has not travelled.* pass --share /m.exec(log) ?? []
+  const path = names.split(/,? /).find(path => `${path}/`.startsWith(`${folder}/`) && before.has(path))
+  return isIgnored && path !== undefined ? { verdict: 'stopped', text: `the job has asked for ${path}` } : undefined
 }
 
 /** An earlier file of the project must be in `replaced-files`, unless it has only grown or got another name. No warning excuses its loss. */

@@ -3,7 +3,7 @@ import { execFileSync } from 'node:child_process'
 import { mkdirSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { HOME, type Host } from '../hosts/index.ts'
-import { compare, type Finding } from './compare.ts'
+import { compare, type Finding, stopOf } from './compare.ts'
 import { Job } from './job.ts'
 import { Lab } from './lab.ts'
 import { SCENARIOS } from './scenarios.ts'
@@ -33,15 +33,15 @@ export class Runner {
     const lab = this.#lab
     const project = `project${this.jobs + 1}`
     for (const host of lab.hosts) clear(host)
-    // A job that starts without the submitter stops when a script looks for an ignored file.
-    const starts = scenarios.map(name => SCENARIOS[name]!.start)
-    const mayIgnore = !starts.some(start => start?.only === 'other' || start?.drained === 'submitter')
-    await writeProject(lab.submitter, project, scripts, mayIgnore)
+    await writeProject(lab.submitter, project, scripts)
     const findings: Findings = new Map(scripts.map(script => [script, []]))
     for (const [index, scenario] of scenarios.entries()) {
       if (await this.#runJob(lab, project, index + 1, scenario, findings)) continue
       // The job may still be running, or a link may be cut.
       this.close()
+      const others = scripts.filter(script => !findings.get(script)!.some(({ verdict }) => verdict === 'stopped'))
+      // Some scripts have stopped the job, so the others get their verdicts from one without those.
+      if (others.length > 0 && others.length < scripts.length) return new Map([...findings, ...(await this.run(others, scenarios))])
       break
     }
     return findings
@@ -71,7 +71,7 @@ export class Runner {
     const label = `${this.jobs}-seed-${scripts[0]!.seed}-${scenario}`
     if (failure !== undefined) {
       const text = [failure.message, ...job.log().trim().split('\n').slice(-6)].join('\n      ')
-      for (const own of findings.values()) own.push({ verdict: 'failed', text })
+      for (const [script, own] of findings) own.push(stopOf(script, before, job.log()) ?? { verdict: 'failed', text })
       this.#save(lab, job, label)
       return false
     }
@@ -112,11 +112,11 @@ async function play(job: Job, scenario: string, afterStart: () => void): Promise
   await job.finish()
 }
 
-async function writeProject(host: Host, project: string, scripts: Script[], mayIgnore: boolean): Promise<void> {
+async function writeProject(host: Host, project: string, scripts: Script[]): Promise<void> {
   const files: [string, string | URL][] = [
     ['train.py', new URL('python/train.py', import.meta.url)],
     [PACKAGE, 'VERSION = "submitted"'],
-    ['.gitignore', scripts.map(({ isIgnored, folder }) => (isIgnored && mayIgnore ? `/${folder}\n` : '')).join('')],
+    ['.gitignore', scripts.map(({ isIgnored, folder }) => (isIgnored ? `/${folder}\n` : '')).join('')],
     ...scripts.flatMap(script => Object.entries(script.files))
   ]
   host.write(Object.fromEntries(files.map(([path, content]) => [join(project, path), content])))

@@ -14,6 +14,7 @@ import time
 import uuid
 
 from .journal import Journal
+from .left_behind import LeftBehind
 
 _POLL_SECONDS = 0.01
 # A script that misses more paths at its top examines its data.
@@ -35,21 +36,25 @@ class EarlierResults:
         self._paths: set[str] = set()
         self._folders: set[str] = set()
         self._runs: list[str] = []
+        self._left_behind: LeftBehind | None = None
         self._load()
 
     @property
     def may_be_missing(self) -> bool:
-        return self._misses_left > 0 or bool(self._paths)
+        return self._misses_left > 0 or bool(self._paths or self._left_behind)
 
     def end_start(self) -> None:
         self._misses_left = 0
+        self._left_behind = LeftBehind(self._journal.job_folder)
         self._load()
 
-    def supply(self, given: str) -> bool:
+    def supply(self, given: str, is_read: bool = False) -> bool:
         """Waits for a path that the script needs, or for the folder that it would be in. Returns whether it has waited."""
         path = self._path_in_project(given) if self.may_be_missing and not os.path.lexists(given) else None
         if path is None:
             return False
+        if self._left_behind and path not in self._paths:
+            self._left_behind.check(path, is_read)
         if path not in self._paths and self._misses_left > 0 and not self._journal.has("missed", self._project + path):
             self._misses_left -= 1
             with contextlib.suppress(OSError):

@@ -72,7 +72,7 @@ class _Variables:
             os.environ.pop(name, None)
         elif value is None or int.from_bytes(_hash_of(f"{name}={value}")[:2], "big") != digest:
             self._settled.discard(name)
-            _stop(f"the script reads {name}, which your shell sets, but which travels only on request; pass --env {name}, or unset it")
+            stop_script(f"the script reads {name}, which your shell sets, but which travels only on request; pass --env {name}, or unset it")
 
 
 class _AbsentModules:
@@ -84,14 +84,14 @@ class _AbsentModules:
     def find_spec(self, name: str, *_: object) -> None:
         if name in self._folders:
             remedy = "move it into the project, or install it on each node and take it off PYTHONPATH"
-            _stop(f"your PYTHONPATH has {name} in {self._folders[name]}, which this machine lacks; {remedy}", is_of_node=True)
+            stop_script(f"your PYTHONPATH has {name} in {self._folders[name]}, which this machine lacks; {remedy}", is_of_node=True)
 
 
 def _hash_of(text: str) -> bytes:
     return hashlib.sha256(os.fsencode(text)).digest()
 
 
-def _stop(message: str, is_of_node: bool = False) -> NoReturn:
+def stop_script(message: str, is_of_node: bool = False) -> NoReturn:
     # Under `mesh run`, this package has another name, and the engine is not loaded.
     errors = sys.modules.get(f"{__name__.partition('.')[0]}.errors")
     if errors is None:

@@ -197,7 +197,7 @@ class Writes:
     def _supply_earlier(self, event: str, path: str, arguments: tuple[Any, ...]) -> None:
         """A script needs what it reads, moves or removes, and only the folder of what it writes."""
         if event in (*_MOVING_EVENTS, "os.link", "sqlite3.connect") or (event == "open" and not arguments[2] & (os.O_WRONLY | os.O_TRUNC)):
-            self.earlier.supply(_path_of(arguments[0]) or path)
+            self.earlier.supply(_path_of(arguments[0]) or path, is_read=event == "open" and not arguments[2] & _WRITE_FLAGS)
         self.earlier.supply(os.path.dirname(path) or os.curdir)
 
     def _before_open(self, path: str, flags: int, is_certain: bool) -> None:

@@ -68,7 +68,6 @@ export class ScriptFolder {
   /** Whether the script that is starting has found files of the job, and the earlier results that the original has read. */
   #found = { files: false, reads: false }
   #hasNamedReads = false
-  #isRefused = false
   #hasSoughtSnapshot = false
   #startedAt = 0
 
@@ -118,7 +117,6 @@ export class ScriptFolder {
    * @returns why it has to start again, for which the folder is then ready, or why it must stay out
    */
   async check(started: FilesCall, hasFailed: boolean): Promise<string | { refusal: string } | undefined> {
-    if (this.#isRefused) return undefined
     const { node, record } = this.#init
     const wasBare = this.isBare
     this.isBare = false
@@ -153,8 +151,7 @@ export class ScriptFolder {
       return 'it has failed after it ran Git, which has only the name of the commit on this machine; it now finds no repository'
     }
     const different = hasFailed || node.peer === originalNodeOf(record) ? [] : await this.#differentFiles(reads)
-    this.#isRefused = different.length > 0
-    if (this.#isRefused) return { refusal: describeOtherFiles(different, record.submitter) }
+    if (different.length > 0) return { refusal: describeOtherFiles(different, record.submitter) }
     if (first?.lacksProject && node.peer === originalNodeOf(record)) await this.#nameLateReads()
     else await this.#namePrivate(reads.filter(({ isSent }) => !isSent))
     return undefined

@@ -72,7 +72,7 @@ class WatchedFiles(ScriptFiles):
         self._pace = Pace(self._writes)
         self._unsaved: set[str] = set()
         self._outside_reports = 0
-        self._is_checked = False
+        self._is_checked = self._is_refused = False
         # Whether the script is running code that another trainer has run for the job, and whether it has reached its loop over steps.
         self._is_replaying = True
         self._has_reached_steps = False
@@ -89,11 +89,13 @@ class WatchedFiles(ScriptFiles):
         return sharing_new_files(self._writes.journal)
 
     def check_start(self, has_failed: bool = False) -> None:
-        if not self._requests.is_untouched or (self._is_checked and not has_failed):
+        if self._is_refused or not self._requests.is_untouched or (self._is_checked and not has_failed):
             return
         self._is_checked = True
         reason = self._call("checkFailure" if has_failed else "check")
         if isinstance(reason, dict):
+            # The error is no failure of the script, which a second start could cure.
+            self._is_refused = True
             raise IneligibleNodeError(reason["refusal"])
         if reason is None and has_failed and self._keeps_files_for_second_start():
             reason = "it has failed after it made files outside the project, which native code could not see"

@@ -110,19 +110,40 @@ if "settings" in sys.argv and os.path.exists("local.json"):
 if "list" in sys.argv:
     os.makedirs("saved", exist_ok=True)
     glob.glob("saved/*.pt")
+if "outside" in sys.argv:
+    open(os.path.expanduser("~/started.txt"), "w").write("a new file outside the project")
 if not os.path.exists("download.txt"):
     open("download.txt", "w").write("the same")
 `
+  const end = `import pathlib, shutil
+if "asks" in sys.argv and pathlib.Path("local.json").exists():
+    print("has settings")
+if "loads" in sys.argv:
+    torch.load("saved/last.pt")
+if "replaces" in sys.argv:
+    shutil.copy("table.csv", pathlib.Path("local.json").resolve())
+`
   const ignored = { 'data/labels.txt': '0 1 1', 'local.json': '{}', 'saved/last.pt': 'weights', 'download.txt': 'the same' }
-  const project = { ...ignored, '.gitignore': 'data\nlocal.json\nsaved\ndownload.txt\n', 'train.py': top + SCRIPT.split('os.makedirs')[0] }
+  const project = {
+    ...ignored,
+    '.gitignore': 'data\nlocal.json\nsaved\ndownload.txt\n',
+    'train.py': top + SCRIPT.split('os.makedirs')[0] + end
+  }
   a!.write(Object.fromEntries(Object.entries(project).map(([path, content]) => [`project/${path}`, content])))
   b!.write({ 'project/data/labels.txt': '0 1 0' })
   const train = (flags: string) => a!.run(`mesh train train.py --threads 1 ${flags}`, { cwd: 'project' })
 
   const beside = await train('--trainers 2 -- labels')
   t.match(beside, { code: /[12]/, text: /uses data\/labels.txt, .* pass --share data\/labels.txt/ })
-  const without = await train('--exclude a -- labels settings list')
+  const without = await train('--exclude a -- labels settings list outside')
   t.match(without, { code: /[12]/, text: /pass --share local.json --share data\/labels.txt --share saved,/ })
   b!.write({ 'project/data/labels.txt': '0 1 1' })
   t.match(await train('--exclude a --share local.json --share saved -- labels settings list'), { code: 0, text: /^has settings$/m })
+  t.match(
+    await train('--exclude a -- asks'),
+    { code: /[12]/, text: /uses local.json, .* pass --share local.json/ },
+    'a later look stops it'
+  )
+  t.match(await train('--exclude a -- loads'), { code: /[12]/, text: /uses saved\/last.pt, .* pass --share saved\/last.pt/ })
+  t.match(await train('--exclude a -- replaces'), { code: 0 }, 'a script needs no file that it only replaces')
 })
