@@ -177,7 +177,9 @@ def test_a_large_array_that_several_trainers_write_stops_the_job(array):
 
 
 def test_a_small_mapped_counter_covers_all_trainers(tmp_path):
-    script = script_with(setup=mapped_counter(3)["setup"], inner="numpy.add.at(counts, y.numpy(), 1)", at_end="counts.tolist(), str(type(counts))")
+    script = script_with(
+        setup=mapped_counter(3)["setup"], inner="numpy.add.at(counts, y.numpy(), 1)", at_end="counts.tolist(), str(type(counts))"
+    )
     assert assert_as_plain(tmp_path, script, through(Schedule(2), script)) == []
 
 
@@ -202,6 +204,7 @@ tracemalloc.start()"""
 
 
 IN_TURNS = {
+    "first samples": dict(top="firsts = []", inner="firsts.append(x[0, 0].item())", at_end="firsts"),
     "in-batch negatives": dict(inner="loss = loss + F.cross_entropy(out @ out.T, torch.arange(len(x)))"),
     "batch normalization": dict(layer="nn.BatchNorm1d(6)", **COUNTERS["mean of batches"]),
     "micro-batches": dict(layer="nn.BatchNorm1d(6)", steps=", micro_batch_size=4", **COUNTERS["losses"]),

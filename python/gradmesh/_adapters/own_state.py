@@ -8,7 +8,7 @@ import random
 import re
 import zlib
 from argparse import Namespace
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from numbers import Number
 from types import SimpleNamespace
@@ -34,6 +34,7 @@ from gradmesh_engine.user_code import is_custom
 
 from .common import takes_steps_together
 from .own_code import assigned_names, mentioned_names, own_classes, own_methods, reached_methods
+from .own_records import Records, only_added_to
 from .own_variables import Attributes, is_project_class, outer_variables
 
 _SCALARS = (type(None), bool, int, float, str)
@@ -46,6 +47,11 @@ _COPIED_FLOATS = 2**16
 _CLOCK_NAME = re.compile(r"time|start|begin|last|^_?(t\d?|tic)$")
 # The frameworks call these methods to compute a batch.
 _BATCH_METHODS = ("training_step", "compute_loss", "forward", "on_before_batch_transfer", "on_after_batch_transfer")
+# These hooks run between the batches of a step, which the trainers compute at once.
+_BETWEEN_BATCHES = (
+    *("on_train_batch_start", "on_train_batch_end", "on_before_backward", "backward", "on_after_backward", "on_before_zero_grad"),
+    "on_substep_end",
+)
 _ABSENT = object()
 
 
@@ -57,17 +63,21 @@ class OwnState:
         model: Its layers count too, with the attributes that those classes assign, such as the rate of a dropout.
         shared: Objects that the job shares already, and to which an attribute may refer.
         declaring: Further owners, whose attributes the job shares already.
+        records: The attributes in which the framework's own classes collect the values of each batch.
     """
 
-    def __init__(self, owners: Iterable[Any], model: nn.Module, shared: Iterable[Any], declaring: Sequence[Any] = ()) -> None:
+    def __init__(
+        self, owners: Iterable[Any], model: nn.Module, shared: Iterable[Any], declaring: Sequence[Any] = (), records: Sequence[str] = ()
+    ) -> None:
         owners = list(owners)
         self._shared = {id(value) for value in (*owners, *declaring, *shared, *model.modules(), *model.parameters(), *model.buffers())}
         # Each object under a name that is the same on all trainers, with the attributes to look at.
         self._holders: dict[str, Attributes] = {}
         # The starts of the labels of owners that have no class of the project.
         self._libraries = tuple(f"{type(own).__name__}." for own in owners if not any(map(is_project_class, own_classes(own))))
+        self._owners: dict[str, Any] = {}
         if is_on_trainer():
-            self._find_holders(owners, model)
+            self._find_holders(owners, model, records)
             outer = outer_variables([*owners, *declaring])
             mentioned = {name for variables in outer.values() for name in variables.names}
             for label, variables in outer.items():
@@ -81,8 +91,12 @@ class OwnState:
         self._rewritten: set[str] = set()
         self._replaced: set[tuple[str, bool]] = set()
         computation = reached_methods([*owners, *declaring], _BATCH_METHODS)
-        layers = filter(is_project_class, {type(layer) for layer in model.modules() if layer is not model})
+        layers = list(filter(is_project_class, {type(layer) for layer in model.modules() if layer is not model}))
         self._names_in_computation = {name for definition in (*computation, *layers) for name in mentioned_names(definition)}
+        self._records = self._find_records([*computation, *layers], reached_methods([*owners, *declaring], _BETWEEN_BATCHES), records)
+        # The first step that this trainer has computed, and why one that is later than the job's first lacks something of a library's.
+        self._first_step: int | None = None
+        self._lack: str | None = None
         # What those names have held in the latest step.
         self._marks_in_step: dict[str, str] = {}
         self._blocks: Counter[str | None] = Counter()
@@ -90,18 +104,37 @@ class OwnState:
         self._is_after_start_hooks = False
         self._loaded_after_start_hooks: dict[str, Any] | None = None
 
-    def _find_holders(self, owners: list[Any], model: nn.Module) -> None:
+    def _find_holders(self, owners: list[Any], model: nn.Module, records: Sequence[str]) -> None:
         numbers: Counter[str] = Counter()
-        for owner in filter(own_classes, owners):
+        for owner in owners:
+            own_records = {name for name in records if hasattr(owner, name)}
+            if not (own_classes(owner) or own_records):
+                continue
             name = type(owner).__name__
             numbers[name] += 1
-            self._add_holder(name if numbers[name] == 1 else f"{name}[{numbers[name]}]", owner)
+            label = name if numbers[name] == 1 else f"{name}[{numbers[name]}]"
+            self._owners[label] = owner
+            self._add_holder(label, owner)
+            self._holders[label].names |= own_records
         assigned = {name for owner in owners for kind in own_classes(owner) for name in assigned_names(kind)} - {"training"}
         for path, layer in model.named_modules(prefix="model"):
             known = next((holder.names for holder in self._holders.values() if holder.namespace is vars(layer)), set())
             names = {name for name in assigned - known if isinstance(vars(layer).get(name, _ABSENT), _SCALARS)}
             if names:
                 self._holders[path] = Attributes(vars(layer), names)
+
+    def _find_records(self, computation: list[Any], between: list[Any], known: Sequence[str]) -> dict[str, Records]:
+        read = {name for method in between for name in mentioned_names(method)}
+        indexed = only_added_to(computation) | dict.fromkeys(known, True) if self._owners else {}
+        found = {
+            label: Records(owner, {name: indexed[name] for name in (indexed.keys() & self._holders[label].names) - read})
+            for label, owner in self._owners.items()
+        }
+        return {label: records for label, records in found.items() if records.names}
+
+    def may_call(self, name: str) -> bool:
+        """Whether the script's code for a batch mentions a method."""
+        return name in self._names_in_computation
 
     def _add_holder(self, label: str, holder: Any, mentioned: Iterable[str] = ()) -> None:
         """`mentioned` has the names in the code that uses the object."""
@@ -181,23 +214,40 @@ class OwnState:
         return None if stored is _ABSENT or PackedState(stored).without_room().floats > _COPIED_FLOATS else stored
 
     @contextlib.contextmanager
-    def in_step(self) -> Iterator[None]:
+    def in_step(self, job: Job) -> Iterator[None]:
         """Encloses the loop over a step's micro-batches."""
+        job.runner.records = dict(self._records)
+        self._first_step = job.step if self._first_step is None else self._first_step
         if self._loaded_after_start_hooks is not None:
             self._load(self._loaded_after_start_hooks)
         self._loaded_after_start_hooks, self._is_after_start_hooks = None, True
         reason = "changes while a batch is computed, so it follows only one trainer's batches and starts anew on a new trainer"
-        with self.diverging(reason) as values:
+
+        def combined() -> set[str]:
+            records = self._records if job.runner.combines_counters else {}
+            return {f"{label}.{name}" for label, own in records.items() for name in own.read()}
+
+        with self.diverging(reason, combined) as values:
             on_host = {label: value for label, value in values.items() if not isinstance(value, torch.Tensor) or value.is_cpu}
             self._marks_in_step = {label: _mark(value) for label, value in on_host.items() if self._is_read_in_steps(label)}
             yield
         self._is_after_start_hooks = False
+        self._check_main(job)
+
+    def note_lack(self, text: str) -> None:
+        """Says why a trainer that joins or resumes lacks something, which matters only if that becomes the main one."""
+        self._lack = self._lack or text
+
+    def _check_main(self, job: Job) -> None:
+        """The main trainer's logs and files are the job's, so it must have had such a value from the start."""
+        if self._lack is not None and self._first_step and job.trainer.is_main:
+            report_difference(f"the main trainer has joined or resumed after step {self._first_step}, but {self._lack}")
 
     @contextlib.contextmanager
-    def diverging(self, reason: str | None) -> Iterator[dict[str, Any]]:
+    def diverging(self, reason: str | None, combined: Callable[[], set[str]] = set) -> Iterator[dict[str, Any]]:
         """Encloses code that differs between the trainers. What it changes is not shared, and is named if there is a reason.
 
-        It yields the values before that code.
+        It yields the values before that code. `combined` returns the labels of those that the job has made equal meanwhile.
         """
         self._blocks[reason] += 1
         # Reading a tensor waits for the GPU, so the values themselves are compared ever more rarely.
@@ -207,8 +257,9 @@ class OwnState:
         stamps = {label: _stamp(value, self._shared) for label, value in values.items()}
         fingerprints = {label: self._fingerprint(value) for label, value in values.items() if is_thorough}
         yield values
+        skipped = self._left_out | combined()
         for label, value in self._values():
-            if label in self._left_out:
+            if label in skipped:
                 continue
             is_touched = _stamp(value, self._shared) != stamps.get(label, _ABSENT)
             if is_thorough:
@@ -226,8 +277,11 @@ class OwnState:
     def _leave_out(self, label: str, reason: str | None) -> None:
         self._left_out.add(label)
         if reason is not None:
-            # A library keeps such records for its own logs, and its user could not remove them.
-            say = logger.warning if label.startswith(self._libraries) else report_difference
+            # A library keeps such values for its own logs, and its user could not remove them.
+            is_of_library = label.startswith(self._libraries)
+            if is_of_library:
+                self.note_lack(f"{label} {reason}")
+            say = logger.warning if is_of_library else report_difference
             say(f"{label} {reason}; if the training depends on it, check the script with mesh verify")
 
     def _values(self) -> Iterator[tuple[str, Any]]:
@@ -333,6 +387,9 @@ def _restored(current: Any, kind: str, stored: Any) -> Any:
         return current
     builders: dict[str, Callable[[], Any]] = {"deque": lambda: deque(*stored), "set": lambda: set(stored), "value": lambda: stored}
     value = builders[kind]()
+    if isinstance(current, defaultdict) and current.default_factory is not None and isinstance(value, dict):
+        # An inner defaultdict has travelled as a plain dictionary.
+        value = {key: _restored(current.default_factory(), "value", item) for key, item in value.items()}
     can_refill = isinstance(current, type(value)) and isinstance(current, dict | set | list | deque)
     return refill(current, value) if can_refill else value
 

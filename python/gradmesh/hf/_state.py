@@ -30,7 +30,7 @@ class TrainerProgress(FrameworkState):
         self.draws = LoaderDraws()
         callbacks = trainer.callback_handler.callbacks
         shared = [*attached, trainer.optimizer, trainer.model_wrapped, trainer.state, trainer.control, trainer.args]
-        self.own = OwnState([trainer, *callbacks], trainer.model, shared)
+        self.own = OwnState([trainer, *callbacks], trainer.model, shared, records=trl.RECORDS)
         self._has_own_control = any(_CONTROLS & mentioned_names(kind) for callback in callbacks for kind in own_classes(callback))
         self.is_loaded = False
         self._was_main = False

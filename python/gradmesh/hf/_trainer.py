@@ -49,6 +49,7 @@ from .._adapters.common import (
     count_batches_equally,
     end_without_training,
     missing_checkpoint,
+    takes_steps_together,
 )
 from .._attach import attach
 from ._batches import LabelCounts
@@ -251,8 +252,13 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         self.__writes = MainWrites(self.job)
         self.__evaluation = DividedEvaluation(self)
         self.__labels = LabelCounts(is_used=True if self.job.is_split else None)
+        shares_logs = self.__progress.own.may_call("log") and takes_steps_together() and not self.job.is_split
         self.__work = WorkCounter(
-            self, self.__progress.shares_metrics, super()._track_num_input_tokens, lambda given: self.__with_label_count(given)[0]
+            self,
+            self.__progress.shares_metrics,
+            shares_logs,
+            super()._track_num_input_tokens,
+            lambda given: self.__with_label_count(given)[0],
         )
         if self.job.is_split and self.args.load_best_model_at_end:
             raise UsageError("the Trainer writes no checkpoints of a split model; replace load_best_model_at_end with --keep-best")
@@ -312,22 +318,26 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         step = self.__step
         assert step is not None
         if not step.is_complete:
-            with self.__progress.own.in_step():
-                self.__compute(step, model)
+            with self.__progress.own.in_step(self.job):
+                work = self.__compute(step, model)
             self.__follow_main()
+            for values in work.logs:
+                self.log(values)
         return loss_on(self.args.device, step.loss / self.current_gradient_accumulation_steps)
 
-    def __compute(self, step: Step, model: Any) -> None:
+    def __compute(self, step: Step, model: Any) -> Work:
         training_step = functools.partial(self.__as_in_stock, "training_step")
         progress, watched = self.__progress, self.__writes.watch(step)
         if self.__generation is not None:
             work = self.__generation.compute_step(step, watched, lambda batch: training_step(model, batch, None), progress.shares_metrics)
             progress.add_work(work)
-            return
+            return work
         by_attempt: dict[int, Work] = defaultdict(Work)
         self.__work.begin_step(lambda: by_attempt[step.attempts])
         self.__compute_batches(step, watched, model, by_attempt)
-        progress.add_work(self.__work.total(by_attempt[step.attempts]))
+        work = self.__work.total(by_attempt[step.attempts])
+        progress.add_work(work)
+        return work
 
     def __compute_batches(self, step: Step, micro_batches: Iterable[Any], model: Any, by_attempt: dict[int, Work]) -> None:
         for given in micro_batches:
@@ -446,6 +456,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         self.__log_save_evaluate()
 
     def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        if hasattr(self, "job") and self.__work.puts_off(logs):
+            return
         values, known = dict(logs), len(self.state.log_history)
         super().log(logs, *args, **kwargs)
         if hasattr(self, "job"):

@@ -12,9 +12,9 @@ from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat import trl
 from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.torch import without_compiling
-from gradmesh_engine.interface import IGNORED, Computation, Job, LoggedPart, StepLogs, logger, preserving_buffers
+from gradmesh_engine.interface import IGNORED, Computation, Job, LoggedPart, StepLogs, logger, numbers_in, preserving_buffers
 
-from .._adapters.common import takes_steps_together
+from .._adapters.common import can_travel, takes_steps_together
 from .._adapters.own_code import own_methods
 
 # In a larger group, the forward passes of a whole step would hold up the recovery for more than a few steps' time.
@@ -32,20 +32,28 @@ class Work:
     lengths: dict[range, int] = field(default_factory=dict)
     # What one of TRL's trainers has measured in each micro-batch.
     metrics: list[dict[str, Any]] = field(default_factory=list)
+    # The calls of `log` in each micro-batch. In the whole step's work, it has the argument of each call that one process would make.
+    logs: list[dict[str, Any]] = field(default_factory=list)
 
 
 class WorkCounter:
     """The trainers exchange their counts beside the gradients. If only those arrive, the step stands, and the others count it again.
 
     Args:
+        shares_logs: Whether a subclass may call `log` while it computes a batch.
         track_tokens: The stock method that adds a batch's tokens to the Trainer's state.
         prepare: Turns a batch of the loader into the one that `training_step` gets.
     """
 
-    def __init__(self, trainer: Any, shares_metrics: bool, track_tokens: Callable[[Any], None], prepare: Callable[[Any], Any]) -> None:
+    def __init__(
+        self, trainer: Any, shares_metrics: bool, shares_logs: bool, track_tokens: Callable[[Any], None], prepare: Callable[[Any], Any]
+    ) -> None:
         self._trainer = trainer
         self._job: Job = trainer.job
         self._shares_metrics = shares_metrics
+        self._shares_logs = shares_logs
+        # The arguments of those calls in the current micro-batch.
+        self._calls: list[dict[str, Any]] | None = None
         self._track_tokens = track_tokens
         self._prepare = prepare
         self._trainers = 1
@@ -57,14 +65,33 @@ class WorkCounter:
     def counting(self, work: Work, computing: Computation, batch: Any) -> Iterator[None]:
         """Encloses `training_step`."""
         step, positions = computing.step, computing.micro_batch.positions
-        with trl.collecting_apart(self._trainer, work.metrics) if self._shares_metrics else contextlib.nullcontext():
+        calls: list[dict[str, Any]] = []
+        with (
+            trl.collecting_apart(self._trainer, work.metrics) if self._shares_metrics else contextlib.nullcontext(),
+            replaced(self, _calls=calls if self._shares_logs else None),
+        ):
             yield
+        # As under DistributedDataParallel, only the calls of rank 0 count.
+        if calls and not computing.micro_batch.rank:
+            work.logs.append({"batch": step.batch_index, "calls": [self._logged_parts(*call) for call in enumerate(calls)]})
         if self._shares_metrics:
             work.metrics[-1] |= {"batch": step.batch_index, "weight": _predicted_labels(batch, step.weight), "samples": len(positions)}
             work.metrics[-1]["parts"] = self._parts_of(work.metrics[-1], has_labels=_has_token_labels(batch))
         self._count(work, batch, len(positions))
         if self._is_counted and (length := self._padded_length(batch, len(positions))):
             work.lengths[positions] = length
+
+    def puts_off(self, values: dict[str, Any]) -> bool:
+        """Gets the argument of `log`. Returns whether that call has to wait for the other parts of its batch."""
+        if self._calls is not None:
+            self._calls.append(dict(values))
+        return self._calls is not None
+
+    def _logged_parts(self, index: int, values: dict[str, Any]) -> dict[str, Any]:
+        numbers = numbers_in(values)
+        parts = {name: self._job.runner.log_part(_name_in_call(name, index), value) for name, value in numbers.items()}
+        others = {name: value for name, value in values.items() if name not in numbers and can_travel(value)}
+        return {"parts": parts, "others": others}
 
     def _parts_of(self, metrics: dict[str, Any], has_labels: bool) -> dict[str, list[LoggedPart]]:
         """The number of tokens is a running total, which `trl.add_metrics` continues."""
@@ -73,7 +100,7 @@ class WorkCounter:
         metrics["lists"] = {name: values for name, values in metrics["lists"].items() if name not in lists}
 
         def part(name: str, index: int, value: Any) -> LoggedPart:
-            return self._job.runner.log_part(name if index == 0 else f"{name} (call {index + 1})", float(value), weight=weight)
+            return self._job.runner.log_part(_name_in_call(name, index), float(value), weight=weight)
 
         return {name: [part(name, *item) for item in enumerate(values)] for name, values in lists.items()}
 
@@ -109,9 +136,10 @@ class WorkCounter:
 
     def begin_step(self, own: Callable[[], Work]) -> None:
         self._logs = None
-        if (self._is_counted or self._shares_metrics) and takes_steps_together():
-            metrics = (lambda: own().metrics) if self._shares_metrics else None
-            self._logs = self._job.runner.logs = StepLogs(lambda: self._counts(own()), metrics)
+        gathers = self._shares_metrics or self._shares_logs
+        if (self._is_counted or gathers) and takes_steps_together():
+            value = (lambda: [own().metrics, own().logs]) if gathers else None
+            self._logs = self._job.runner.logs = StepLogs(lambda: self._counts(own()), value)
 
     def total(self, own: Work) -> Work:
         """Returns the work of the whole step. All trainers must call it, before the weights change."""
@@ -120,10 +148,13 @@ class WorkCounter:
             return own
         sizes = [len(batch.positions) for batch in self._job.runner.latest_batches()]
         total, samples = self._sum_counts(logs, sizes), sum(sizes)
-        parts = [part for others in self._job.gather(own.metrics, logs.rows) for part in others] if self._shares_metrics else []
+        gathered = [] if logs.value is None else self._job.gather([own.metrics, own.logs], logs.rows)
+        parts = [part for metrics, _ in gathered for part in metrics]
         total.metrics = _join_by_rules(parts, self._job)
         has_metrics = not self._shares_metrics or sum(part["samples"] for part in parts) == samples
-        return total if total.samples == samples and has_metrics else self._count_again(total.metrics)
+        total = total if total.samples == samples and has_metrics else self._count_again(total.metrics)
+        total.logs = _join_calls([part for _, calls in gathered for part in calls], self._job)
+        return total
 
     def _counts(self, own: Work) -> list[int]:
         batches = [batch.positions for batch in self._job.runner.latest_batches()]
@@ -187,6 +218,24 @@ def _predicted_labels(batch: Any, default: float) -> float:
 
 def _by_batch(parts: list[dict[str, Any]]) -> list[list[dict[str, Any]]]:
     return [[part for part in parts if part["batch"] == batch] for batch in sorted({part["batch"] for part in parts})]
+
+
+def _name_in_call(name: str, index: int) -> str:
+    return name if index == 0 else f"{name} (call {index + 1})"
+
+
+def _join_calls(parts: list[dict[str, Any]], job: Job) -> list[dict[str, Any]]:
+    """Returns the arguments of `log` for whole batches. A value that is no number is that of the first part."""
+    joined = []
+    for own in _by_batch(parts):
+        for index, calls in enumerate(itertools.zip_longest(*(part["calls"] for part in own), fillvalue={"parts": {}, "others": {}})):
+            values = {name: value for call in reversed(calls) for name, value in call["others"].items()}
+            for name in dict.fromkeys(name for call in calls for name in call["parts"]):
+                values[name] = job.runner.join_logged(
+                    _name_in_call(name, index), [call["parts"][name] for call in calls if name in call["parts"]]
+                )
+            joined.append(values)
+    return joined
 
 
 def _join_by_rules(parts: list[dict[str, Any]], job: Job) -> list[dict[str, Any]]:

@@ -8,7 +8,7 @@ import torch
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.torch import BatchNorm
-from gradmesh_engine.interface import FrameworkState, PackedState, UsageError, logger, project_folders
+from gradmesh_engine.interface import FrameworkState, PackedState, UsageError, project_folders
 
 from .._adapters.common import LoaderDraws, Start
 from .._adapters.own_code import own_methods
@@ -121,7 +121,7 @@ class TrainerProgress(FrameworkState):
             PackedState(state, origin=f"the state of the callback {type(callback).__name__}")
         except UsageError as error:
             self._left_out.add(callback.state_key)
-            logger.warning(f"a trainer that joins or resumes will start a callback anew, because {error}")
+            self.own.note_lack(f"it has started a callback anew, because {error}")
             return None
         return state
 

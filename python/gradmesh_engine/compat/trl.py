@@ -55,6 +55,10 @@ def show_completions(trainer: Any, parts: list[dict[str, Any]]) -> None:
                 columns[key].extend(part[name].get(key, [None] * len(part["prompt"])))
 
 
+# TRL's experimental trainers and that of sentence-transformers add the values of each batch to these attributes.
+RECORDS = ("_stored_metrics", "accum_loss_components")
+
+
 def collects_metrics(trainer: Any) -> bool:
     """Whether a trainer lists values of each batch, and logs their means."""
     return hasattr(trainer, "_total_train_tokens") and isinstance(getattr(trainer, "_metrics", {}).get("train"), defaultdict)

@@ -72,7 +72,9 @@ class _Variables:
             os.environ.pop(name, None)
         elif value is None or int.from_bytes(_hash_of(f"{name}={value}")[:2], "big") != digest:
             self._settled.discard(name)
-            stop_script(f"the script reads {name}, which your shell sets, but which travels only on request; pass --env {name}, or unset it")
+            stop_script(
+                f"the script reads {name}, which your shell sets, but which travels only on request; pass --env {name}, or unset it"
+            )
 
 
 class _AbsentModules:

@@ -49,6 +49,7 @@ from .trainers.share_plan import SharePlan, divide_share, plan_share
 from .trainers.stages import Stage
 from .trainers.trainer import Positions, Share
 from .variables.counters import Changes, Counters, Part, received, report_lost
+from .variables.places import Variables
 
 
 class Step:
@@ -163,8 +164,11 @@ class StepRunner:
         self.counters = Counters()
         is_checked = stage.checks_loss or state.settings.ranks is not None
         self._watches_counters = trainer.is_on_mesh and split.attached.framework is None and is_checked
+        # An adapter names the values to which a pass only adds.
+        self.records: dict[str, Variables] = {}
+        self._may_combine_records = trainer.is_on_mesh and stage.checks_loss
         # Whether the current step's changes of the script's variables are combined, and the latest share of any step.
-        self._combines_counters = False
+        self.combines_counters = False
         self._latest_share = Positions(0, 0, 0)
         # Whether a trial leaves its changes of those variables to the next one, and what the latest has changed.
         self._keeps_changes = False
@@ -209,7 +213,8 @@ class StepRunner:
         self._trials = self._trials_of_phase(step.phase)
         self._trials.enter_step(samples.layout)
         was_ahead_of_main = False
-        logs = self._enter_counters() or self._take_logs()
+        own_logs = self._enter_counters(samples)
+        logs = self._take_logs() or own_logs
         while isinstance(request := trainer.next_in_step(samples), Share):
             if request.probe is not None:
                 yield from self._probe(step, samples, request)
@@ -230,8 +235,8 @@ class StepRunner:
             report_difference(f"the main trainer changed in step {step.number + 1}, so files from above that inner loop may be missing")
         if logs is not None and (group := self.group()) is not None and group[1] > 1:
             logs.exchange(Evaluators(group[0], trainer.replica_index(), group[1]))
-        if self._combines_counters:
-            yield from self._combine_counters(step, samples, logs)
+        if self.combines_counters:
+            yield from self._combine_counters(step, samples, own_logs)
         self.counters.leave()
         step.loss = trainer.complete_step(self._replica.install(request))
         self._split.begin_update(request)
@@ -242,12 +247,15 @@ class StepRunner:
         self._complete(step, samples)
         script_clock.set(trainer.times.outside_ms)
 
-    def _enter_counters(self) -> StepLogs | None:
-        """Returns the logs with which the changes of the script's variables travel, if it has any."""
+    def _enter_counters(self, samples: Samples) -> StepLogs | None:
+        """Returns the logs with which the changes of the script's variables travel, if it has any. An adapter's own take their place."""
         settings = self._state.settings
-        has_counters = self._watches_counters and self.counters.enter()
-        self._combines_counters = has_counters and not (settings.is_split or settings.volatile or settings.has_local_steps)
-        return StepLogs(value=self.counters.parts_to_send) if self._combines_counters else None
+        can_combine = not (settings.is_split or settings.volatile or settings.has_local_steps)
+        # Under DistributedDataParallel, each rank has records of its own.
+        has_records = bool(self.records) and self._may_combine_records and can_combine and samples.layout.ranks is None
+        has_counters = self.counters.enter_records(self.records) if has_records else self._watches_counters and self.counters.enter()
+        self.combines_counters = has_counters and can_combine
+        return StepLogs(value=self.counters.parts_to_send) if self.combines_counters else None
 
     def _combine_counters(self, step: Step, samples: Samples, logs: StepLogs | None) -> Iterator[Any]:
         parts, group = self.counters.parts, self.group()
@@ -263,9 +271,11 @@ class StepRunner:
         if len(parts) > 1:
             report_lost(parts)
         has_ranks = samples.layout.ranks is not None
-        if name := self.counters.apply(parts, has_ranks, is_last_resort=has_ranks or self._takes_turns):
+        batches = samples.batches_at(epoch, position) if self.records else []
+        # A framework's batches may stay whole on several trainers, and computing all of them again is always right.
+        if name := self.counters.apply(parts, has_ranks, has_ranks or (self._takes_turns and not batches), batches):
             self.keep_whole(f"the changes of '{name}' in the parts of a batch do not add up")
-            self.counters.apply((yield from self._count_again(step, samples)), has_ranks, is_last_resort=True)
+            self.counters.apply((yield from self._count_again(step, samples)), has_ranks, True, batches)
 
     def _count_again(self, step: Step, samples: Samples) -> Generator[Any, None, list[Part]]:
         """Computes all samples once more, if the changes of other trainers are lost or of no use. The weights are still the same."""
@@ -279,6 +289,7 @@ class StepRunner:
         for index, batch in enumerate(batches):
             values = samples.get(batch, batches[index + 1 :].copy)
             seed_generators(self._state.randomness.seed, epoch, batch.positions, cuda=self._attached.is_on_gpu)
+            step.batch_index = sum(whole.stop <= batch.positions.start for whole in samples.batches_at(epoch, position))
             self._keeps_changes = pieces == 1 and samples.layout.ranks is None and index + 1 < len(batches)
             yield from self._run_trial(step, samples, True, UnobservedTrials(check), effects, batch, values)
             start = parts[-1].stop if parts else batches[0].positions.start
@@ -393,7 +404,7 @@ class StepRunner:
             plan = self._plan_turn(step, share, trials.samples)
         else:
             self._normalization.skip_choice()
-        if not self._combines_counters and plan.assigned < len(plan.whole.positions):
+        if not self.combines_counters and plan.assigned < len(plan.whole.positions):
             self._trials.report_counters()
         if trials.samples.layout.keeps_steps_whole and (share.positions.replicas or 1) > 1:
             self._trials.say_once(WHOLE_STEPS_WARNING, logger.warning)
@@ -462,6 +473,7 @@ class StepRunner:
 
         def run(step: Step) -> Generator[Any]:
             self._attached.clear_gradients()
+            self._enter_counters(samples)
             run_trial = partial(self._run_trial, step, samples, True)
             yield from self._trials.check_at_end(TrialStep(samples, MicroBatch(epoch, range(0)), [], [], tuple, run_trial))
 
@@ -473,6 +485,7 @@ class StepRunner:
             # The training itself is complete.
             step.micro_batches.close()
             self.computing = None
+            self.counters.take_changes()
             self._attached.clear_gradients()
             logger.info(f"the loss could not be checked at the end of the training, because the script failed with {type(error).__name__}")
 
@@ -536,7 +549,7 @@ class StepRunner:
             is_last=index == len(plan.micro_batches) - 1 and part.positions.stop == plan.micro_batches[index].positions.stop,
             read_whole=partial(self._read_whole, step, samples, plan, index),
         )
-        if not self._combines_counters or (self._is_as_alone(plan) and not computation.is_last):
+        if not self.combines_counters or (self._is_as_alone(plan) and not computation.is_last):
             computation.changes = None
         if plan.is_cut and self._trials.watches_graph(step.number, step.index // samples.layout.phases):
             computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
@@ -702,7 +715,7 @@ class StepRunner:
             with buffers, computation.observer, draws, side_effects.micro_batch(step.is_trial), intercepting_backward(on_backward):
                 if micro_batch.rank:
                     self._replica.buffer_merge.rewind()
-                if computation.changes is not None or self._combines_counters:
+                if computation.changes is not None or self.combines_counters:
                     self.counters.begin_pass()
                 started = script_clock.now()
                 with normalization:

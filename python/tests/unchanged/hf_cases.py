@@ -183,13 +183,13 @@ CASES = {
         train(callbacks=[deciding])
         torch.save(deciding.early.state_dict(), "early.pt")
     """),
-    "a count of batches": case(
+    "a count of batches that the loss uses": case(
         """
         class Mine(Trainer):
             seen = 0
             def compute_loss(self, *args, **kwargs):
                 self.seen += 1
-                return super().compute_loss(*args, **kwargs)
+                return super().compute_loss(*args, **kwargs) / self.seen
         train(Mine)
         """,
         "refused",

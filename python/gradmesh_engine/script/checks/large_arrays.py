@@ -44,7 +44,9 @@ class LargeArrays:
             elif fits:
                 self._copies.append((array, array.copy()))
             elif not source.knows_trials:
-                report_difference(f"a trial of the inner loop would change the array '{path}', which is too large to be restored; {_REMEDY}")
+                report_difference(
+                    f"a trial of the inner loop would change the array '{path}', which is too large to be restored; {_REMEDY}"
+                )
                 differences.stop_if_any()
 
     def restore(self) -> None:

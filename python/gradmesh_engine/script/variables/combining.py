@@ -11,7 +11,8 @@ import torch
 from ...introspection import is_numpy_array
 
 # The changes add up, are equal, or have a mean by samples or by the weights of the loss. Or the items or the rows follow each other.
-RULES = ("sum", "mean", "weighted", "same", "max", "min", "items", "rows")
+# In a record such as `(step, loss)` or `{"loss": loss, "samples": count}`, the whole numbers have the rule after the slash.
+RULES = ("sum", "mean", "weighted", "same", "max", "min", "items", "rows", "mean/same", "weighted/same", "mean/sum", "weighted/sum")
 # Python and the libraries raise these for values to which a rule does not apply.
 MISFITS = (TypeError, ValueError, RuntimeError, KeyError, ZeroDivisionError)
 
@@ -26,6 +27,8 @@ def combine(rule: str, before: Any, values: Sequence[Any], weights: Sequence[flo
     if type(first) in (list, tuple):
         columns = zip([None] * len(first) if before is None else before, *values, strict=True)
         return type(first)(combine(rule, start, column, weights) for start, *column in columns)
+    if "/" in rule:
+        rule = rule.split("/")[isinstance(first, int)]
     if rule == "same" or not _is_numeric(first):
         if not all(is_close(value, first, 1e-6) for value in values):
             raise ValueError("the parts differ")

@@ -4,7 +4,7 @@ import copy
 import itertools
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -18,7 +18,7 @@ from .places import (
     MAX_COPIED_VALUES,
     Path,
     Reading,
-    Scope,
+    Variables,
     calling_scopes,
     is_time_since,
     name_of,
@@ -75,7 +75,7 @@ class Counters:
         self.parts: list[Part] = []
         self.temporary: set[str] = set()
         self._sources: dict[tuple[Any, int], LoopSource] = {}
-        self._scopes: dict[str, Scope] = {}
+        self._scopes: dict[str, Variables] = {}
         self._before: dict[Path, Reading] | None = None
         self._started = time.monotonic()
         self._clocks = read_clocks()
@@ -100,6 +100,13 @@ class Counters:
             if names:
                 self._scopes[label] = replace(scope, names=names)
         return bool(self._scopes)
+
+    def enter_records(self, records: Mapping[str, Variables]) -> bool:
+        """Replaces `enter` under a framework, whose adapter knows the values to which a pass only adds."""
+        self.leave()
+        self._scopes = dict(records)
+        self._source = LoopSource(None, added=(name for own in records.values() for name in own.names))
+        return bool(records)
 
     def leave(self) -> None:
         self.parts, self._scopes, self._before = [], {}, None
@@ -163,9 +170,12 @@ class Counters:
             # If only one half has changed a value, a maximum looks like a sum.
             may_add = change.how != "assigned" or self._source.kind_of(path) != "dependent" or all(path in own.changes for own in halves)
             may_join = change.how == "appended" or isinstance(change.value, set)
+            # A median or the value of the first sample is also the larger or the smaller of those of the halves.
+            may_choose = self._source.takes_extremes or not (change.how == "appended" or self._source.kind_of(path) == "added")
+            is_allowed = {"sum": may_add, "items": may_join, "rows": may_join, "max": may_choose, "min": may_choose}
             # Zeros fit any rule, and a value that replaces the previous one is more often a mean.
             rules_to_try = ("mean", *RULES) if change.how == "replaced" else RULES
-            for rule in (own for own in rules_to_try if {"sum": may_add, "items": may_join, "rows": may_join}.get(own, True)):
+            for rule in (own for own in rules_to_try if is_allowed.get(own, True)):
                 try:
                     if is_close(_combined(rule, path, change, before, halves), expected, tolerance, before):
                         rules[name_of(path)] = rule
@@ -210,10 +220,11 @@ class Counters:
             sent.append((*part[:3], changes))
         return sent
 
-    def apply(self, parts: Sequence[Part], has_ranks: bool, is_last_resort: bool) -> str | None:
+    def apply(self, parts: Sequence[Part], has_ranks: bool, is_last_resort: bool, batches: Sequence[range] = ()) -> str | None:
         """Gives the values the changes of a step's parts, which are in the order of their samples.
 
         If one cannot be combined, it changes nothing and returns that one's name. With `is_last_resort`, it reports a difference instead.
+        With a framework's `batches`, the rules hold within each of those, whose changes then follow each other.
         """
         # One process computes rank 0 last.
         parts = parts[::-1] if has_ranks else parts
@@ -231,7 +242,10 @@ class Counters:
             else:
                 try:
                     before = _start_of(change, present.get(path))
-                    results[path] = change._replace(value=_combined(rule or "other", path, change, before, parts))
+                    joined, rule = (
+                        (_by_batch(path, change, before, parts, batches), self._default_rule(path, change)) if batches else (parts, rule)
+                    )
+                    results[path] = change._replace(value=_combined(rule or "other", path, change, before, joined))
                 except MISFITS:
                     if change.how != "replaced" and not is_last_resort:
                         return name_of(path)
@@ -287,6 +301,20 @@ def _combined(rule: str, path: Path, change: Change, before: Any, parts: Sequenc
     return combine(rule, before, [_value_in(part, path, change, before) for part in parts], weights)
 
 
+def _by_batch(path: Path, change: Change, before: Any, parts: Sequence[Part], batches: Sequence[range]) -> list[Part]:
+    """Returns one part for each batch, with the change of one value."""
+    if len(batches) > 1 and change.how == "written" and isinstance(change.value, list):
+        raise ValueError("a queue that drops its oldest items does not add up")
+    joined = []
+    for batch in batches:
+        own = [part for part in parts if part.start in batch]
+        if len(own) > 1 and any(path in part.changes for part in own):
+            value = _combined(change.rule or "other", path, change, before, own)
+            own = [own[0]._replace(changes={path: change._replace(value=value)})]
+        joined += own[:1]
+    return joined
+
+
 def _with_quotients(changes: Changes) -> Changes:
     counts = {path: own.value for path, own in changes.items() if own.how == "assigned" and isinstance(own.value, int | float)}
     for path, change in changes.items():
@@ -298,6 +326,8 @@ def _with_quotients(changes: Changes) -> Changes:
 
 
 def _detached(value: Any) -> Any:
+    if type(value) is dict:
+        return {key: _detached(item) for key, item in value.items()}
     if type(value) in (list, tuple, deque):
         return (tuple if type(value) is tuple else list)(map(_detached, value))
     return value.detach() if isinstance(value, torch.Tensor) else value

@@ -5,6 +5,7 @@ import functools
 import inspect
 import linecache
 import textwrap
+from collections.abc import Iterable
 from types import FrameType, FunctionType
 from typing import Any, Literal
 
@@ -15,12 +16,13 @@ from .places import Path
 # Whether a value is added to, is computed from its earlier value in another way, or is replaced whatever it was.
 Kind = Literal["added", "dependent", "replaced"]
 _CLOCKS = {"time", "perf_counter", "monotonic", "now"}
+_EXTREMES = {"max", "min", "amax", "amin", "maximum", "minimum"}
 # These functions of NumPy change their first argument, as does the method `at` of a ufunc.
 _IN_PLACE = {"copyto", "put", "putmask", "place", "put_along_axis", "fill_diagonal"}
 
 
 class LoopSource:
-    """Create it while a frame waits for a micro-batch.
+    """Create it while a frame waits for a micro-batch, or else with the names of the values to which a framework's pass only adds.
 
     Attributes:
         mentioned: The names of all variables in that code.
@@ -28,19 +30,26 @@ class LoopSource:
         temporary: The variables that each pass assigns before it reads them.
         written: The last names of the values that it changes in place, through their items, an operator such as `+=`, or a call of NumPy.
         knows_trials: Whether it reads `is_trial`.
+        takes_extremes: Whether it calls a function such as `max`.
     """
 
-    def __init__(self, frame: FrameType) -> None:
+    def __init__(self, frame: FrameType | None, added: Iterable[str] = ()) -> None:
+        self.mentioned: set[str] = set()
+        self.written: set[Any] = set()
+        self.temporary: set[str] = set()
+        self.assigned: dict[Any, Kind] = dict.fromkeys(added, "added")
+        self.reads_clock = self.knows_trials = self.takes_extremes = False
+        if frame is not None:
+            self._read_loop(frame)
+
+    def _read_loop(self, frame: FrameType) -> None:
         loops = (node for node in _nodes_of_file(frame.f_code.co_filename) if isinstance(node, ast.For))
         loop = next((loop for loop in loops if loop.lineno <= frame.f_lineno <= (loop.iter.end_lineno or 0)), None)
         nodes = [] if loop is None else [node for part in (loop.target, *loop.body) for node in ast.walk(part)]
         stored = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
         self.temporary = stored - live_names(frame.f_code, frame.f_lasti, is_after=True)
-        self.mentioned: set[str] = set()
-        self.written: set[Any] = set()
-        self.assigned: dict[Any, Kind] = dict.fromkeys(stored, "replaced")
+        self.assigned = dict.fromkeys(stored, "replaced")
         variables = {**frame.f_globals, **frame.f_locals}
-        self.reads_clock = self.knows_trials = False
         # The list grows by the definitions that the code leads to.
         for node in nodes:
             self._note(node)
@@ -61,6 +70,7 @@ class LoopSource:
     def _note(self, node: ast.AST) -> None:
         if isinstance(node, ast.Call):
             self.reads_clock |= _last_name(node.func) in _CLOCKS
+            self.takes_extremes |= _last_name(node.func) in _EXTREMES
             self.written.update(map(_last_name, _changed_by(node)))
         elif isinstance(node, ast.Attribute):
             self.knows_trials |= node.attr == "is_trial"

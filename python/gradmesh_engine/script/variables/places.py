@@ -6,13 +6,13 @@ import operator
 import sys
 import time
 from argparse import Namespace
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from numbers import Number
 from pathlib import PurePath
 from types import FrameType, SimpleNamespace
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -38,6 +38,16 @@ _WATCHED_ITEMS = 1024
 MAX_COPIED_VALUES = 2**16
 _CLOCKS = (time.time, time.monotonic)
 _is_user_file = functools.cache(is_user_file)
+
+
+class Variables(Protocol):
+    """Some named values, of which only `names` are looked at."""
+
+    names: set[str]
+
+    def read(self) -> Any: ...
+
+    def write(self, name: str, value: Any) -> None: ...
 
 
 @dataclass
@@ -152,7 +162,7 @@ def overwrite(target: Any, contents: Any) -> bool:
     return True
 
 
-def values_in(scopes: dict[str, Scope], skipped: Iterable[Any] = (), with_maps: bool = False) -> dict[Path, Any]:
+def values_in(scopes: Mapping[str, Variables], skipped: Iterable[Any] = (), with_maps: bool = False) -> dict[Path, Any]:
     """Returns the values by their paths. A container that has several paths appears under the first.
 
     It runs in each step, so it calls no function of its own for a number or for an object of a library.
@@ -206,7 +216,7 @@ def _has_plain_keys(entries: dict[Any, Any]) -> bool:
     return "." not in [key[:1] for key in entries if type(key) is str]
 
 
-def write(scopes: dict[str, Scope], path: Path, value: Any = None, *, removes: bool = False) -> None:
+def write(scopes: Mapping[str, Variables], path: Path, value: Any = None, *, removes: bool = False) -> None:
     """Creates the dictionaries on the way. It does nothing if an object or the scope is missing."""
     label, name, *keys = path
     if label not in scopes or (removes and not keys):
@@ -223,7 +233,9 @@ def write(scopes: dict[str, Scope], path: Path, value: Any = None, *, removes: b
         entries, key = (getattr(holder, "__dict__", None), key[1:]) if is_attribute else (holder, key)
         if not isinstance(entries, dict):
             return
-        holder = entries.get(key)
+        # The script may rely on the class of an inner dictionary.
+        makes_inner = isinstance(entries, defaultdict) and entries.default_factory is not None and depth + 1 < len(keys) and not removes
+        holder = entries[key] if makes_inner else entries.get(key)
     if removes:
         entries.pop(key, None)
     else:

@@ -1,0 +1,73 @@
+"""Finds the records of a script's objects: the attributes to which the code for a batch only adds, such as a list of losses.
+
+That code cannot depend on them, so each trainer may compute its part, and the job combines the changes as it does in an attached loop.
+"""
+
+import ast
+import inspect
+import textwrap
+from collections import Counter, deque
+from collections.abc import Iterable
+from numbers import Number
+from typing import Any
+
+import torch
+
+from gradmesh_engine.introspection import is_numpy_array
+
+# The job looks into dictionaries of up to this size.
+_MAX_ENTRIES = 1024
+
+
+class Records:
+    """Those of one object, which may inherit their first values from its class.
+
+    Args:
+        indexed: Whether the code adds to the items of an attribute, and not to itself, by its name.
+    """
+
+    def __init__(self, owner: Any, indexed: dict[str, bool]) -> None:
+        self._owner, self._indexed = owner, indexed
+        self.names = set(indexed)
+
+    def read(self) -> dict[str, Any]:
+        """Leaves out the values in which the job would miss a change."""
+        found = {name: inspect.getattr_static(self._owner, name, None) for name in self.names}
+        return {name: value for name, value in found.items() if _is_followed(value, self._indexed[name])}
+
+    def write(self, name: str, value: Any) -> None:
+        vars(self._owner)[name] = value
+
+
+def only_added_to(definitions: Iterable[Any]) -> dict[str, bool]:
+    """Returns the attributes that some functions or classes use only as in `self.total += value` or `self.losses[name].append(value)`.
+
+    Each maps to whether it has an index there.
+    """
+    uses, additions, indexed = Counter[str](), Counter[str](), set[str]()
+    for definition in definitions:
+        try:
+            nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(getattr(definition, "fget", definition))))))
+        except OSError, TypeError, SyntaxError:
+            return {}
+        uses.update(node.attr for node in nodes if isinstance(node, ast.Attribute))
+        indexed.update(node.value.attr for node in nodes if isinstance(node, ast.Subscript) and isinstance(node.value, ast.Attribute))
+        additions.update(filter(None, map(_added_to, nodes)))
+    return {name: name in indexed for name, count in additions.items() if count == uses[name]}
+
+
+def _is_followed(value: Any, is_indexed: bool) -> bool:
+    if type(value).__module__ in ("builtins", "collections") and isinstance(value, dict):
+        return len(value) <= _MAX_ENTRIES and all(type(key) in (int, str) and _is_followed(item, False) for key, item in value.items())
+    if isinstance(value, list | deque):
+        return not is_indexed
+    return isinstance(value, Number) or type(value) is torch.Tensor or is_numpy_array(value)
+
+
+def _added_to(node: ast.AST) -> str | None:
+    match node:
+        case ast.AugAssign(target=target, op=ast.Add()) | ast.Call(func=ast.Attribute(value=target, attr="append" | "extend")):
+            while isinstance(target, ast.Subscript):
+                target = target.value
+            return target.attr if isinstance(target, ast.Attribute) else None
+    return None
