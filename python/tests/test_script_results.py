@@ -184,9 +184,9 @@ def test_a_small_mapped_counter_covers_all_trainers(tmp_path):
 
 
 def test_a_map_beyond_the_memory_stops_the_job_before_a_trial_unless_the_script_guards_it(tmp_path):
-    with LocalJob(script_with(**mapped_counter(2**28), inner="counts[7] += len(x)")) as job:
-        with pytest.raises(ScriptError, match=r"would change the array 'counts'.*if not step\.is_trial"):
-            job.finish()
+    script = script_with(**mapped_counter(2**28), inner="counts[7] += len(x)")
+    with LocalJob(script) as job, pytest.raises(ScriptError, match=r"would change the array 'counts'.*if not step\.is_trial"):
+        job.finish()
     script = script_with(**mapped_counter(2**28), inner="if not step.is_trial:\n    counts[7] += len(x)", at_end="int(counts[7])")
     assert assert_as_plain(tmp_path, script, through(Schedule(1), script)) == []
 

@@ -323,6 +323,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             self.__follow_main()
             for values in work.logs:
                 self.log(values)
+            if work.logs:
+                self.__progress.take_from_main(self.job)
         return loss_on(self.args.device, step.loss / self.current_gradient_accumulation_steps)
 
     def __compute(self, step: Step, model: Any) -> Work:

@@ -66,11 +66,12 @@ class WorkCounter:
         """Encloses `training_step`."""
         step, positions = computing.step, computing.micro_batch.positions
         calls: list[dict[str, Any]] = []
-        with (
-            trl.collecting_apart(self._trainer, work.metrics) if self._shares_metrics else contextlib.nullcontext(),
-            replaced(self, _calls=calls if self._shares_logs else None),
-        ):
-            yield
+        self._calls = calls if self._shares_logs else None
+        try:
+            with trl.collecting_apart(self._trainer, work.metrics) if self._shares_metrics else contextlib.nullcontext():
+                yield
+        finally:
+            self._calls = None
         # As under DistributedDataParallel, only the calls of rank 0 count.
         if calls and not computing.micro_batch.rank:
             work.logs.append({"batch": step.batch_index, "calls": [self._logged_parts(*call) for call in enumerate(calls)]})

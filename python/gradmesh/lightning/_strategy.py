@@ -397,6 +397,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
                 self.__used_settings = self.__settings.read() if self.__settings else set()
                 self.__hooked.prepare_step(step)
                 self.__check_settings()
+            assert self.job is not None
             with progress.own.in_step(self.job):
                 self.__compute(step, args, kwargs)
             self.__used_settings = self.__settings.read() if self.__settings else set()

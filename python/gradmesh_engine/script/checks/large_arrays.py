@@ -1,4 +1,4 @@
-"""Keeps a trial's changes out of NumPy arrays that are mapped or too large to be copied on mere suspicion, because most of those are data."""
+"""Keeps a trial's changes out of NumPy arrays that are mapped or too large to be copied on mere suspicion, as most of those are data."""
 
 import mmap
 import re

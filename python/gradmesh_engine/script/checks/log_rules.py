@@ -187,6 +187,9 @@ def _evidence_of(name: str, whole: Trial, parts: list[Trial], counts: list[dict[
     rules = [Rule("mean", weight) for weight in weights] + [Rule(kind) for kind in ("sum", "max", "min")]
     rules += [Rule(kind, weight) for kind in ("exp", "root") for weight in ("assumed", "samples")]
     expected, values = whole.logged[name].value, [own.value for own in logged]
+    # A count that ignores a part with a value of its own explains an extreme only by chance.
+    has_value = [math.isfinite(value) and value != 0 for value in values]
+    rules.sort(key=lambda rule: isinstance(rule.weight, Count) and 0 in itertools.compress(weights[rule.weight], has_value))
     errors = {rule: abs(_join(rule.kind, values, weights[rule.weight]) - expected) for rule in rules}
     scale = max(abs(value) for value in (expected, *values) if math.isfinite(value))
     return _Evidence({rule: math.inf if math.isnan(error) else error for rule, error in errors.items()}, scale)
