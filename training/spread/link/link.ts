@@ -15,8 +15,9 @@ import { Balance } from './balance-core.ts'
 import { Connections } from './connections.ts'
 import type { FromScript, Report, ToScript } from './messages.ts'
 
-const POLL_MS = 500
+const POLL_MS = 1000
 const FIRST_POLL_MS = 100
+const HEARTBEAT_MS = 2000
 const POLL_TIMEOUT_MS = 5000
 /** The script waits this long for the job to end. */
 const END_TIMEOUT_MS = 1500
@@ -82,7 +83,7 @@ export class Link {
     const lines = createInterface({ input: this.#init.input })
     lines.on('line', line => this.#take(JSON.parse(line)))
     lines.on('close', () => this.#ended.abort()).on('error', () => this.#ended.abort())
-    const heartbeat = setInterval(() => this.#setState({}), POLL_MS)
+    const heartbeat = setInterval(() => this.#setState({}), HEARTBEAT_MS)
     this.#setState({})
     let opened: OpenedNode | undefined
     const holding = (async () => {

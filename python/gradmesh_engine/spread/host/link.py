@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from ..sockets import Listener
 from .ending import Ending
 
-# The link writes twice a second. It is taken for frozen after this long.
+# The link writes every two seconds. It is taken for frozen after this long.
 _SILENCE_SECONDS = 15.0
 _FAREWELL_SECONDS = 3.0
 _PLAN_SECONDS = 0.02
