@@ -58,7 +58,7 @@ export const modules: Record<string, Module> = {
   },
   training: {
     imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'models', 'datasets'],
-    entries: ['hosting.ts', 'simulation.ts', 'trainer/network/endpoint.ts'],
+    entries: ['hosting.ts', 'simulation.ts', 'trainer/network/endpoint.ts', 'collectives/native/traffic-watch.ts'],
     light: [
       'spec/index.ts',
       'spec/split.ts',
@@ -84,7 +84,7 @@ export const modules: Record<string, Module> = {
     light: ['types.ts', 'results.ts', 'plain.ts', 'score.ts']
   },
   'training/spread': {
-    imports: ['files', 'common/options', 'common', 'common/text', 'mesh', 'actors', 'jobs', 'training'],
+    imports: ['files', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors', 'jobs', 'training'],
     entries: ['link/link.ts'],
     light: ['types.ts']
   },

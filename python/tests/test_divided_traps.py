@@ -256,6 +256,7 @@ HARMLESS = {
         loss="(out[0].backward(), model.last.weight.data.sub_(0.1 * model.last.weight.grad), out[1])[2]",
     ),
     "layer drop": loop("h = h * 2 if torch.rand([]) < 0.5 else h"),
+    "operator by its name": loop("h = torch.ops.aten.tanh(h) * (1 + torch.backends.cudnn.enabled)"),
     "check for NaN": loop("assert not h.isnan().any()"),
     "labels that are ignored later": loop("return F.cross_entropy(self.last(h), y)", during=LATE_LABELS, loss="out"),
     "accuracy and count": loop(

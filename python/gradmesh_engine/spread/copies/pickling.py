@@ -59,6 +59,9 @@ def dump(root: Any, snapshot: Snapshot, device: torch.device) -> bytes:
         def reducer_override(self, value: Any) -> Any:
             if isinstance(value, types.CodeType):
                 return reduce_code(self, value)
+            # `torch.ops` and `torch.backends.cudnn` are such modules, which cloudpickle takes for ordinary objects.
+            if isinstance(value, types.ModuleType) and type(value).__module__.startswith("torch."):
+                return pkgutil.resolve_name, (value.__name__,)
             if isinstance(value, types.FunctionType):
                 make_annotations_readable(value)
             if isinstance(value, nn.Module | types.FunctionType) and without_compiler(value) is not value:
