@@ -127,12 +127,23 @@ TRAPS = {
         "has a hook",
         0,
     ),
-    "separate backward passes": (
+    "separate backward passes with batch normalization": (
         loop(
-            "return h, self.last(y)",
-            "w = torch.ones((), requires_grad=True)",
+            "return self.norm(h), self.last(y)",
+            "w, model.norm = torch.ones((), requires_grad=True), nn.BatchNorm1d(6)",
             "x, y = (x * w).sin(), (torch.randn(6, 6) * w).sin()",
             "(out[0].mean().backward(), out[1].mean())[1]",
+        ),
+        "separate arguments",
+        0,
+    ),
+    "separate argument that a checkpoint hides": (
+        loop(
+            "return checkpoint(lambda h: h * y.sum(1, True), h, use_reentrant=True), self.last(y.clone())",
+            "from torch.utils.checkpoint import checkpoint; w = torch.ones((), requires_grad=True)",
+            "x, y = (x * w).sin(), torch.randn(6, 6) + w",
+            "out[0].mean()",
+            "print(w.grad.item())",
         ),
         "separate arguments",
         0,

@@ -134,6 +134,69 @@ def test_one_argument_with_a_gradient_does_not_keep_a_call_whole(tmp_path):
     assert (result.lines, result.whole) == ([], {})
 
 
+TOWERS = """
+w, v = torch.ones((), requires_grad=True), torch.ones((), requires_grad=True)
+w.register_hook(lambda g: print("w", g))
+v.register_hook(lambda g: print("v", g))
+"""
+TOWERS_INPUTS = "w.grad = v.grad = None; x, y = (x * w).sin(), (torch.randn(6, 6) * v).sin()"
+TOWERS_LOSSES = {
+    "one pass": "out[0].std() + out[1].std()",
+    "a pass for each": "(out[0].std().backward(), out[1].std())[1]",
+    "one output": "out[step % 2].std()",
+    "a kept graph": "(out[0].std().backward(retain_graph=True), out[0].mean() + out[1].std())[1]",
+}
+
+
+@pytest.mark.parametrize("name", TOWERS_LOSSES)
+@pytest.mark.parametrize("options", [{}, {"schedule": {9: "kill"}}, {"trainers": 2}], ids=["one trainer", "kill", "two trainers"])
+def test_outputs_that_depend_on_separate_arguments_are_divided(tmp_path, name, options):
+    result = compare(tmp_path, loop("return h, self.last(y)", TOWERS, TOWERS_INPUTS, TOWERS_LOSSES[name]), **options)
+    assert (result.lines, result.divided) == ([], {"Net in training": 10})
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_towers_are_divided_beside_an_output_that_depends_on_both(tmp_path, is_frozen):
+    before = f"{TOWERS}model.requires_grad_({not is_frozen})"
+    loss = "out[2].std() if step % 2 else (out[0].std().backward(), out[1].std())[1]"
+    result = compare(tmp_path, loop("z = self.last(y)\nreturn h, z, h[:, :3] * z", before, TOWERS_INPUTS, loss))
+    assert (result.lines, result.divided) == ([], {"Net in training": 10})
+
+
+@pytest.mark.parametrize("order", [1, 2])
+def test_the_gradient_of_one_tower_s_argument_is_right_without_the_trainers(tmp_path, order):
+    gradient = f"torch.autograd.grad(out[1].std(), y, retain_graph=True, create_graph={order == 2})[0].norm()"
+    loss = f"out[0].std() + out[1].std() * ({gradient} if step > 4 else 1)"
+    result = compare(tmp_path, loop("return h, self.last(y).tanh()", TOWERS, TOWERS_INPUTS, loss))
+    assert result.divided == {"Net in training": 6} and "separate arguments" in result.lines[0]
+
+
+PYRAMID = """
+class Head(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.scores = nn.Conv2d(16, 16, 1)
+    def forward(self, levels):
+        return [self.scores(level) for level in levels]
+class Backbone(Head):
+    def forward(self, x):
+        x = self.scores(x).tanh()
+        return [x, F.max_pool2d(x, 2), F.max_pool2d(x, 4)]
+backbone, head = Backbone(), Head()
+for step in range(6):
+    scores = head(backbone(torch.randn(4, 16, 64, 64)))
+    event()
+    sum(each.square().mean() for each in scores[: 3 - step % 2]).backward()
+    print(backbone.scores.weight.grad.norm().item(), head.scores.weight.grad.norm().item())
+"""
+
+
+@pytest.mark.parametrize("schedule", [None, {5: "kill"}])
+def test_a_head_is_divided_on_the_levels_that_have_stayed_with_the_trainer(tmp_path, schedule):
+    result = compare(tmp_path, PYRAMID, schedule=schedule)
+    assert (result.lines, result.divided) == ([], {"Backbone in training": 6, "Head in training": 6})
+
+
 def test_a_batch_of_one_row_is_called_that(tmp_path):
     source = loop("h = h.cumsum(1).mean(1)", during="x, y = torch.randn(1, 4, 5), y[:1]")
     assert compare(tmp_path, source).lines == ["Net in training stays whole: its batch has only one row"]

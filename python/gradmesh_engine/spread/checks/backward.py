@@ -20,12 +20,16 @@ class GraphFacts(Message):
     dependencies: list[tuple[int, int]]
     # The weights that only some outputs depend on.
     optional_weights: list[int]
-    # The arguments of those outputs that share no argument with another one, so that each may have a backward pass of its own.
-    separate_arguments: list[int]
+    # For each argument, the outputs that depend on it. It is empty unless two outputs share no argument, as those of two towers do.
+    outputs_of_arguments: list[list[int]]
     runs_user_code: bool
     # Whether a weight gets its gradient in several terms, as one does that reentrant checkpoints share.
     accumulates_twice: bool = False
     uses_checkpoints: bool = False
+
+    def separates(self, arguments: Sequence[torch.Tensor]) -> bool:
+        """Whether the backward pass of one output could free the graph behind an argument that only another one depends on."""
+        return any(outputs and arguments[place].grad_fn is not None for place, outputs in enumerate(self.outputs_of_arguments))
 
 
 def describe_backward(
@@ -43,10 +47,10 @@ def describe_backward(
         functions |= {function_of(start), *(function_of(node) for node, _ in edges)}
     optional = [place for place, weight in enumerate(weights) if len({id(weight) in own for own in leaves}) > 1]
     used = [{place for place, argument in enumerate(arguments) if id(argument) in own} for own in leaves]
-    separate = {place for a, b in itertools.combinations(used, 2) if a and b and not a & b for place in a | b}
-    return GraphFacts(
-        sorted(dependencies), optional, sorted(separate), has_hooks or any(travels_by_value(kind) for kind in functions if kind)
-    )
+    dependents = []
+    if any(a and b and not a & b for a, b in itertools.combinations(used, 2)):
+        dependents = [[out for out, own in zip(places.values(), used, strict=True) if place in own] for place in range(len(arguments))]
+    return GraphFacts(sorted(dependencies), optional, dependents, has_hooks or any(travels_by_value(kind) for kind in functions if kind))
 
 
 def _edges_below(node: Any) -> set[tuple[Any, int]]:

@@ -2,13 +2,13 @@
 
 import dataclasses
 import functools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
-from ...compat.torch_calls import adds_to_grad, after_backward_pass, is_batched, keeps_graph, renumber_node
+from ...compat.torch_calls import adds_to_grad, after_backward_pass, current_backward_pass, is_batched, keeps_graph, renumber_node
 from ...compat.torch_normalization import will_run
 from ...compat.torch_tensors import has_hooks
 from ..copies.pickling import plain
@@ -21,7 +21,7 @@ from .call import DividedCall, PartRows, RemotePart
 from .chains import routes_of
 from .deferred import Origin, as_sent, let_go, shard_as_tensor, shard_of
 from .deliveries import Delivery
-from .graph import collect, gate, start
+from .graph import collect, gate, start, tie
 from .hub import Hub, Totals
 from .repeats import Directions, Repeats
 from .rules import Agreement, Group
@@ -89,6 +89,8 @@ class BackwardPasses:
         # The outputs that no backward pass has reached yet.
         self._unreached = {place for place, flag in enumerate(differentiable) if flag}
         self._nodes = 0
+        # The gradients of the trainers' outputs that have passed a `Tie` and not yet `Start`, by the backward pass and the output's place.
+        self._unsent: dict[tuple[int | None, int], Sequence[torch.Tensor | None]] = {}
         self._pass: _Pass | None = None
 
     def gated(self, outputs: list[torch.Tensor]) -> list[torch.Tensor]:
@@ -117,12 +119,41 @@ class BackwardPasses:
             # A bucket has the time of the one before it to arrive.
             is_last = are_late or index == 0
             renumber_node(token, own_first_node - (len(tokens) - index if is_last else 2 - groups[index - 1].nodes_before))
-        inputs = [plain(part.inputs[place]) for part in self._parts() for place in self._agreement.inputs[part.index]]
-        if inputs:
-            tokens.append(collect(self._of_inputs, *inputs))
-            renumber_node(tokens[-1], own_first_node - len(tokens) - 1)
-        self._nodes = len(tokens)
-        return list(start(self._start, outputs, self._differentiable * len(call.remotes + call.rest), *tokens)) if tokens else outputs
+        inputs, tied = self._group_inputs(), {}
+        self._nodes = len(groups) + len(inputs)
+        for dependents, places in inputs.items():
+            sources = [(part, place) for part in self._parts() for place in self._agreement.inputs[part.index] if place in places]
+            token = collect(functools.partial(self._of_inputs, sources, dependents), *(plain(part.inputs[at]) for part, at in sources))
+            renumber_node(token, own_first_node - len(groups) - 2)
+            if dependents:
+                tied[dependents] = token
+            else:
+                tokens.append(token)
+        if tied and not tokens:
+            # Autograd would otherwise leave out the node that starts the trainers of a frozen module.
+            tokens.append(torch.empty(0, device=call.device, requires_grad=True))
+        count, parts = len(self._differentiable), len(call.remotes + call.rest)
+        if tokens:
+            outputs = list(start(self._start, outputs, self._differentiable * parts, *tokens))
+        for place in {place for dependents in tied for place in dependents}:
+            own = [token for dependents, token in tied.items() if place in dependents]
+            outputs[place::count] = tie(functools.partial(self._note_unsent, place), parts, *outputs[place::count], *own)
+        return outputs
+
+    def _group_inputs(self) -> dict[tuple[int, ...], list[int]]:
+        """Returns the places of the arguments that share a node, by the outputs that depend on them if the arguments are separate."""
+        facts = self._agreement.rule.graph
+        are_separate = facts.separates(self._call.shipment.arguments.tensors)
+        groups: dict[tuple[int, ...], list[int]] = {}
+        for place in sorted({place for part in self._parts() for place in self._agreement.inputs[part.index]}):
+            dependents = [output for output in facts.outputs_of_arguments[place] if self._differentiable[output]] if are_separate else []
+            if dependents or not are_separate:
+                groups.setdefault(tuple(dependents), []).append(place)
+        return groups
+
+    def _note_unsent(self, place: int, directions: Sequence[torch.Tensor | None]) -> None:
+        self._unsent[current_backward_pass(), place] = directions
+        after_backward_pass(self._unsent.clear)
 
     def _start(self, directions: Sequence[torch.Tensor | None]) -> None:
         """Sends the trainers the gradients of their outputs, and any weights that have changed since the forward pass."""
@@ -172,6 +203,7 @@ class BackwardPasses:
             call.normalizer.sums, state.hub.totals, state.hub.is_bypassed = state.hub, state.totals, obstacle is not None
         if state.hub is None or not state.hub.is_bypassed:
             state.teams += [Team([remote]) for remote in needed if remote not in asked]
+        self._unsent.clear()
         # A pass of `torch.autograd.grad` may leave out some nodes.
         after_backward_pass(functools.partial(self._finish, state))
 
@@ -270,14 +302,29 @@ class BackwardPasses:
         self._count_node(state)
         return [None] * len(group.members) if state.is_plain else list(map(total.__getitem__, group.members))
 
-    def _of_inputs(self) -> Gradients:
-        state, inputs = self._pass, self._agreement.inputs
+    def _of_inputs(self, sources: Sequence[tuple[PartRows, int]], dependents: Sequence[int]) -> Gradients:
+        unsent = {place: self._unsent[key] for place in dependents if (key := (current_backward_pass(), place)) in self._unsent}
+        found = self._inputs_from_here(unsent) if unsent else self._inputs_from_trainers()
+        return [found.get(part, {}).get(place) for part, place in sources]
+
+    def _inputs_from_trainers(self) -> dict[PartRows, dict[int, torch.Tensor]]:
+        state = self._pass
         assert state is not None
         self._end_own_part(state)
         for team in state.teams:
             self._await_inputs(state, team)
-        found = [state.of_inputs.get(part, {}).get(place) for part in self._parts() for place in inputs[part.index]]
+        found = dict(state.of_inputs)
         self._count_node(state)
+        return found
+
+    def _inputs_from_here(self, unsent: Mapping[int, Sequence[torch.Tensor | None]]) -> dict[PartRows, dict[int, torch.Tensor]]:
+        """Serves a pass that has not started the trainers. That of `torch.autograd.grad` does not if it needs no weight's gradient."""
+        self._call.observer.doubted(Doubt("its outputs depend on separate arguments, whose gradients the script takes by themselves"))
+        found: dict[PartRows, dict[int, torch.Tensor]] = {}
+        for number, part in enumerate(self._call.remotes + self._call.rest):
+            directions = [unsent[place][number] if place in unsent else None for place in range(len(self._differentiable))]
+            if any(direction is not None for direction in directions):
+                found |= self._repeats.gradients({part: directions}, lambda *_: None)
         return found
 
     def _count_node(self, state: _Pass) -> None:

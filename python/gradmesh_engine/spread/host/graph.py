@@ -6,6 +6,9 @@
 
 A backward pass reaches `Start` before the script's own part, so all parts are computed at the same time. It reaches a bucket's `Collect`
 once the script's part has passed those weights. Both gradients are then added, so no second whole copy of them exists.
+
+If outputs depend on separate inputs, as those of two towers or of the levels of a feature pyramid do, each output has a `Tie` behind
+`Start`. The `Collect` of an input then leads only to the ties of its own outputs, so the backward pass of another leaves its graph alone.
 """
 
 import weakref
@@ -65,6 +68,21 @@ class Start(torch.autograd.Function):
         return (None,) * (3 + ctx.count)
 
 
+class Tie(torch.autograd.Function):
+    """Makes the trainers' parts of one output depend on the tokens that follow them, and shows their gradients to a function."""
+
+    @staticmethod
+    def forward(ctx: Any, note: Callable[..., None], parts: int, *sources: torch.Tensor) -> Any:
+        ctx.note, ctx.tokens = note, len(sources) - parts
+        ctx.set_materialize_grads(False)
+        return tuple(output.detach() for output in sources[:parts])
+
+    @staticmethod
+    def backward(ctx: Any, *directions: torch.Tensor | None) -> Any:
+        ctx.note(directions)
+        return None, None, *directions, *(None,) * ctx.tokens
+
+
 class Gate(torch.autograd.Function):
     """Shows the gradient of one of the script's own outputs to a function, which returns what goes on."""
 
@@ -112,6 +130,7 @@ class _Connect(torch.autograd.Function):
 
 collect: Callable[..., torch.Tensor] = Collect.apply
 start: Callable[..., tuple[torch.Tensor, ...]] = Start.apply
+tie: Callable[..., tuple[torch.Tensor, ...]] = Tie.apply
 gate: Callable[..., torch.Tensor] = Gate.apply
 _connect: Callable[..., torch.Tensor] = _Connect.apply
 

@@ -41,8 +41,9 @@ class Outputs:
         # Autograd runs the nodes of all sources of the trainers' parts, even if no gradient has reached them.
         if any(has_hooks(subject.state.tensors[place]) for place in facts.optional_weights):
             raise Doubt("a parameter that only some of its outputs depend on has a hook")
-        if any(arguments[place].grad_fn is not None for place in facts.separate_arguments):
-            raise Doubt("its outputs depend on separate arguments that have gradients, so each may have a backward pass of its own")
+        # Parts that exchange sums cannot serve one argument alone, and a checkpoint may hide which outputs depend on it.
+        if (call.normalizer is not None or facts.uses_checkpoints) and facts.separates(arguments):
+            raise Doubt("it has batch normalization or checkpoints, and outputs that depend on separate arguments with gradients")
         self._denominators = [own.denominators, *(remote.computed.denominators for remote in call.remotes)][self._first :]
         received = [self._received_from(remote, own.tensors) for remote in call.remotes]
         remote_outputs = [tensor for tensors in received for tensor in tensors[:count]]
