@@ -5,6 +5,8 @@ import pytest
 from divided.harness import compare
 from divided.small_loop import loop
 
+from gradmesh_engine.spread.checks.trial import Trial
+
 pytest.importorskip("cloudpickle")
 
 WRITES = {
@@ -195,6 +197,39 @@ for step in range(6):
 def test_a_head_is_divided_on_the_levels_that_have_stayed_with_the_trainer(tmp_path, schedule):
     result = compare(tmp_path, PYRAMID, schedule=schedule)
     assert (result.lines, result.divided) == ([], {"Backbone in training": 6, "Head in training": 6})
+
+
+def test_a_list_of_samples_costs_few_trials(tmp_path):
+    source = """
+    class Detector(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.backbone = nn.Sequential(nn.Conv2d(3, 4, 3))
+        def forward(self, images, targets):
+            features = self.backbone(torch.stack(images)).cummax(2)[0].mean((2, 3))
+            return sum((own - target["boxes"]).square().sum() for own, target in zip(features, targets))
+    model = Detector()
+    for step in range(16):
+        targets = [{"boxes": torch.rand(1 + (step >> bit & 1), 4)} for bit in range(4)]
+        model([torch.randn(3, 8, 8) for _ in targets], targets).backward()
+        print(model.backbone[0].weight.grad.norm().item())
+    """
+    log = tmp_path / "layouts"
+
+    def count_layouts():
+        attempt = Trial._try
+
+        def counted(self, layout, *rest):
+            with log.open("a") as file:
+                print(len(layout), file=file)
+            return attempt(self, layout, *rest)
+
+        Trial._try = counted
+
+    result = compare(tmp_path, source, prepare_trainer=count_layouts)
+    assert result.divided == {"Detector.backbone in training": 16}
+    # The detector has eight tensors. Each of the 16 calls has another form, and two of those get a trial of one layout.
+    assert log.read_text().split().count("8") == 2
 
 
 def test_a_batch_of_one_row_is_called_that(tmp_path):

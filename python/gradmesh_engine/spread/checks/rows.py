@@ -27,8 +27,12 @@ _SUMS = 4093
 _SCALARS = (NoneType, bool, int, float, str, torch.dtype, enum.Enum)
 
 
-def layouts_for(tensors: Sequence[torch.Tensor]) -> Iterator[Layout]:
-    """Yields the ways in which the tensors may hold rows, the most usual first. A recurrent state may use another dimension."""
+def layouts_for(tensors: Sequence[torch.Tensor], with_rows: Sequence[int] = ()) -> Iterator[Layout]:
+    """Yields the ways in which the tensors may hold rows, the most usual first. A recurrent state may use another dimension.
+
+    Args:
+        with_rows: The places of tensors that any layout but the first must cut. Each layout that fails costs about two steps.
+    """
     sizes = dict.fromkeys((dim, tensor.shape[dim]) for tensor in tensors for dim in (0, 1) if tensor.ndim > dim and tensor.shape[dim] > 1)
     seen: set[Layout] = set()
     searches = []
@@ -41,7 +45,8 @@ def layouts_for(tensors: Sequence[torch.Tensor]) -> Iterator[Layout]:
     for layout in itertools.chain.from_iterable(itertools.islice(itertools.zip_longest(*searches), _MAX_LAYOUTS)):
         if layout is not None and layout not in seen and any(layout[place] is not None for place in main) and len(seen) < _MAX_LAYOUTS:
             seen.add(layout)
-            yield layout
+            if len(seen) == 1 or all(layout[place] is not None for place in with_rows):
+                yield layout
 
 
 def count_rows(tensors: Sequence[torch.Tensor], layout: Layout) -> int | None:

@@ -81,7 +81,8 @@ class Trial:
         checksums = self._checksums()
         doubts: list[Doubt] = []
         with self._without_blind_spots() as is_altered:
-            for candidate in layouts_for(tensors) if layout is None else [layout]:
+            # Such records are several inputs with rows, or else one for each sample, which no layout divides.
+            for candidate in layouts_for(tensors, self._arguments.firsts_of_records()) if layout is None else [layout]:
                 sizes = [size for size in sizes_for(count_rows(tensors, candidate) or 0, shares) if size > 0]
                 try:
                     verdict = self._try_within_memory(candidate, sizes, halvings)

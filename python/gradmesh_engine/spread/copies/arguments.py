@@ -50,6 +50,16 @@ class Arguments:
             return values
         return copy.deepcopy(self._template, {id(old): new for old, new in zip(self.tensors, tensors, strict=True)})
 
+    def firsts_of_records(self) -> list[int]:
+        """Returns the place of the first tensor in each dictionary of a list whose dictionaries are alike, such as a detector's targets."""
+        places = {id(tensor): place for place, tensor in enumerate(self.tensors) if tensor.ndim > 0}
+        firsts = []
+        for items in (*self.values[0], *self.values[1].values()):
+            if type(items) in (list, tuple) and len(items) > 1 and all(type(d) is dict and d.keys() == items[0].keys() for d in items):
+                for record in items:
+                    firsts += [places[id(value)] for value in record.values() if id(value) in places][:1]
+        return firsts
+
     def dump(self, device: torch.device) -> tuple[bytes, ...]:
         """Without an outline, the first result has the classes and the attributes of tensor subclasses, such as those of MONAI."""
         if self._snapshot is None:

@@ -30,6 +30,7 @@ from .trainers import RemoteTrainer, Request
 
 # A refused call is tried again after this many calls, and then ever more rarely.
 _RETRY_CALLS = 64
+_REFUSED_FORMS = 2
 # An output of this size stays with the trainers until the script needs it, and so does each of more than a few.
 _LARGE_OUTPUT_BYTES, _FEW_OUTPUTS = 2**19, 8
 # A loop is trusted with any number of turns once this many have been cleared with the same rule.
@@ -78,6 +79,18 @@ class Finding:
     lost_trials: int = 0
     # The number of further calls that stay whole.
     resting: int = 0
+    # Whether its latest doubt is one that does not pass.
+    is_refused: bool = False
+
+    @staticmethod
+    def beside(others: Sequence[Finding]) -> Finding:
+        """Returns one for new forms of the arguments. It waits as the `others` do if several forms have been tried and all are refused.
+
+        A list with the objects of each image has a new form in most calls, and each would otherwise cost a trial.
+        """
+        if sum(other.is_refused for other in others) < _REFUSED_FORMS or any(other.rules for other in others):
+            return Finding()
+        return Finding(resting=max(other.resting for other in others), failures=max(other.failures for other in others))
 
     def has_seen(self, rows: int) -> bool:
         return any(magnitude == rows.bit_length() for _, magnitude in self.rules)
@@ -101,6 +114,7 @@ class Finding:
     def fail(self, doubt: Doubt) -> None:
         self.resting = 4 ** min(self.failures, 8) - 1 if doubt.may_pass else _RETRY_CALLS * 4 ** min(self.failures, 8)
         self.failures += 1
+        self.is_refused = not doubt.may_pass
 
     def rule_for(self, summaries: Sequence[Summary], call: DividedCall, denominators: int) -> Rule | None:
         """Returns None if these parts need a trial. `denominators` is the number that each has."""

@@ -76,7 +76,7 @@ class Site:
         self.is_refused = False
         self._model, self._method, self._is_replica = model, method, is_replica
         self._host = host
-        self._findings: dict[Hashable, Finding] = {}
+        self._findings: dict[tuple[Hashable, Hashable], Finding] = {}
         self._calls = self._refusals = self._trials = self._next_trial = 0
         self._passing: set[str] = set()
         # The trainers that have computed such a call, and the most rows that fit the memory of some.
@@ -149,11 +149,12 @@ class Site:
             (t.dtype, t.device, is_subclass(t) and type(t), t.requires_grad, *(size == 1 for size in t.shape)) for t in arguments.tensors
         )
         modes = subject.modes.grad, subject.modes.inference, subject.modes.autocast
-        key = kinds, arguments.kinds, forms, modes, device, bytes(flags_of(state.tensors)), tuple(map(_TYPE_OF, state.tensors))
+        of_module = kinds, modes, device, bytes(flags_of(state.tensors)), tuple(map(_TYPE_OF, state.tensors))
+        key = of_module, (arguments.kinds, forms)
         if (finding := self._findings.get(key)) is None:
             if len(self._findings) >= _MAX_FINDINGS:
                 del self._findings[next(iter(self._findings))]
-            finding = self._findings[key] = Finding()
+            finding = self._findings[key] = Finding.beside([other for (own, _), other in self._findings.items() if own == of_module])
         return subject, arguments, finding
 
     def _carry_out(self, attempt: _Attempt, is_over: bool = False) -> list[Any]:
