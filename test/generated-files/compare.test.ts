@@ -25,11 +25,11 @@ function treeOf(files: Files): Tree {
   return tree
 }
 
-function verdictWith(planted: Files, evidence: Partial<Evidence> = {}, judged = script): string {
+function verdictWith(planted: Files, evidence: Partial<Evidence> = {}, judged = { ...script, folder: '../own' }): string {
   const actual = treeOf({ ...resultsIn(JOB_FOLDER), [`${KEPT}/best`]: 'old', [`${KEPT}/stale`]: 'stale', ...planted })
   const trees = { before: treeOf(BEFORE), expected: treeOf(resultsIn(PLAIN_FOLDER)), actual }
   const job = { log: '', raised: [], names: ['own', 'neighbor'] }
-  return verdictOf(compare(judged, { ...trees, ...job, excuse: 'private', ...evidence }))
+  return verdictOf(compare(judged, { ...trees, ...job, excuse: 'outside', ...evidence }))
 }
 
 t.test("a job is right despite another time in its folder's name, and despite another script's difference", async t => {
@@ -67,8 +67,8 @@ t.test('only a warning with the path names a difference', async t => {
 
 t.test('a warning excuses only what the scenario allows, and never the loss of an earlier file', async t => {
   const log = 'warning: lost own'
-  for (const excuse of ['nothing', 'outside'] as const) t.equal(verdictWith({ 'own/log': 'a\n' }, { log, excuse }), 'unexcused')
-  t.equal(verdictWith({ 'own/log': 'a\n' }, { log }, { ...script, isIgnored: false }), 'unexcused')
+  t.equal(verdictWith({ 'own/log': 'a\n' }, { log, excuse: 'nothing' }), 'unexcused')
+  for (const isIgnored of [true, false]) t.equal(verdictWith({ 'own/log': 'a\n' }, { log }, { ...script, isIgnored }), 'unexcused')
   t.equal(verdictWith({ [`${KEPT}/best`]: undefined }, { log }), 'silent')
 })
 

@@ -21,8 +21,8 @@ export interface Raised {
   path: string
 }
 
-/** What may differ if a warning names it. `private` is what only the submitter's machine has: ignored files and places outside the project. */
-export type Excuse = 'nothing' | 'outside' | 'private'
+/** What may differ if a warning names it. The hosts share no disk, so each has its own places `outside` the project. */
+export type Excuse = 'nothing' | 'outside'
 
 export interface Evidence {
   before: Tree
@@ -68,9 +68,7 @@ export function compare(script: Script, evidence: Evidence): Finding[] {
   const expected = withStableNames(own(evidence.expected), before)
   const actual = withStableNames(own(evidence.actual), before)
 
-  const isOutside = script.folder.startsWith('../')
-  const isPrivate = isOutside || (script.isIgnored && before.has(script.folder))
-  const isExcused = { nothing: false, outside: isOutside, private: isPrivate }[evidence.excuse]
+  const isExcused = evidence.excuse === 'outside' && script.folder.startsWith('../')
   const warnings = evidence.log.split('\n').filter(line => /^(warning|error)\b/.test(line))
   const mayBeUnlisted = isExcused && warnings.some(warning => SHORTENED.test(warning))
   const judge = (path: string, text: string, otherwise: Verdict): Finding => {

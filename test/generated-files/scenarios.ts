@@ -13,15 +13,15 @@ interface Scenario {
 
 export const SCENARIOS: Record<string, Scenario> = {
   together: { excuse: 'nothing' },
-  'join-and-drain': { excuse: 'private', start: { drained: 'other' }, events: [job => job.join('other'), job => job.drain('submitter')] },
+  'join-and-drain': { excuse: 'outside', start: { drained: 'other' }, events: [job => job.join('other'), job => job.drain('submitter')] },
   excluded: { excuse: 'outside', start: { only: 'other' } },
-  return: { excuse: 'private', events: [job => job.drain('submitter'), job => job.join('submitter')] },
-  'cut-other-wins': { excuse: 'private', events: [job => job.cut({ winner: 'other' })] },
+  return: { excuse: 'outside', events: [job => job.drain('submitter'), job => job.join('submitter')] },
+  'cut-other-wins': { excuse: 'outside', events: [job => job.cut({ winner: 'other' })] },
   'join-and-leave': { excuse: 'nothing', start: { drained: 'other' }, events: [job => job.join('other'), job => job.drain('other')] },
-  drain: { excuse: 'private', events: [job => job.drain('submitter')] },
+  drain: { excuse: 'outside', events: [job => job.drain('submitter')] },
   'late-submitter': { excuse: 'outside', start: { drained: 'submitter' }, events: [job => job.join('submitter')] },
-  'cut-submitter-wins': { excuse: 'private', events: [job => job.cut({ winner: 'submitter' })] },
-  reboot: { excuse: 'private', events: [job => job.rebootSubmitter()] },
+  'cut-submitter-wins': { excuse: 'outside', events: [job => job.cut({ winner: 'submitter' })] },
+  reboot: { excuse: 'outside', events: [job => job.rebootSubmitter()] },
   // SQLite and other programs write to the machine's own folders for both scripts.
   'two-on-submitter': { excuse: 'outside', start: { drained: 'other', submitterSlots: 2 }, events: [job => job.join('other')] },
   alone: { excuse: 'nothing', start: { only: 'submitter' } }
