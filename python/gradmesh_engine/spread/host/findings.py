@@ -239,6 +239,8 @@ class Examination:
         finding.trimming_failures += _TRIMMING_FAILURES * (verdict.has_tried_padding and verdict.padding is None)
         finding.padding = verdict.padding or finding.padding
         finding.has_noise |= verdict.has_noise
+        if not finding.saving_parts:
+            finding.savings = Savings.of(result.parts)
         real = [summary for _, summary, _ in self.parts]
         for summaries in filter(None, [result.parts, real]):
             rule = Rule(joins, verdict.graph, verdict.tolerance, verdict.denominators, summaries[0].factors, padding=verdict.padding)
