@@ -27,7 +27,7 @@ const SYSTEM_FLAGS: Partial<Record<System, string[]>> = {
 }
 /** Every trainer writes there, which gradmesh allows only in a hidden file. */
 const MARKS = `${HOME}/.marks`
-const HELPERS = ['clock.py', 'hf_common.py']
+const HELPERS = ['clock.py', 'hf_common.py', 'fast_bfloat16.py']
 /** Sampling takes CPU time from the program, so it is rare. */
 const MEMORY_INTERVAL_MS = 500
 const MS_PER_TICK = 10

@@ -16,6 +16,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, set_seed
 
 from clock import RANKS, mark
+from fast_bfloat16 import FastBfloat16
 
 steps, has_autocast, system = int(sys.argv[1]), sys.argv[2] == "bf16", os.environ["BENCHMARK_SYSTEM"]
 rows, tokens, least_words = (16, 32, 32) if has_autocast else (32, 128, 5)
@@ -23,6 +24,7 @@ rows, tokens, least_words = (16, 32, 32) if has_autocast else (32, 128, 5)
 set_seed(0)
 tokenizer = AutoTokenizer.from_pretrained(os.environ["BENCHMARK_MODEL"])
 model = AutoModelForSequenceClassification.from_pretrained(os.environ["BENCHMARK_MODEL"], num_labels=len(topics)).train()
+model.products = FastBfloat16() if has_autocast else None
 paragraphs = [(text, label) for label, topic in enumerate(topics.values()) for text in topic.split("\n\n")]
 paragraphs = [(text, label) for text, label in paragraphs if len(text.split()) >= least_words]
 random.shuffle(paragraphs)
