@@ -1,5 +1,5 @@
 // starts processes
-// Unchanged programs of real libraries under `mesh python` on two hosts. docs/reference/libraries.md has the same table.
+// Unchanged programs of real libraries under `mesh python` on two hosts. docs/reference/libraries.md names them.
 import t from 'tap'
 import { Network, networkUnavailable, startMesh } from '../../hosts/index.ts'
 import { findPython } from '../support/programs.ts'
