@@ -1,4 +1,4 @@
-"""When the first trial of `mesh python` runs, and how much it computes."""
+"""When the first trial of `mesh python` runs, how much it computes, and what the link learns."""
 
 import pytest
 from divided.harness import compare
@@ -52,3 +52,11 @@ def test_rows_that_interact_in_a_large_batch_keep_the_call_whole(tmp_path, forwa
 def test_the_trial_runs_beside_the_first_backward_pass(tmp_path):
     run = compare(tmp_path, loop("pass"), is_forced=False, schedule={0: "await trials"})
     assert (run.whole.total(), run.divided.total()) == (1, 9)
+
+
+def test_the_link_learns_the_calls_of_a_step_and_the_time_of_a_divided_loss(tmp_path):
+    two_losses = "F.cross_entropy(out, y) + F.cross_entropy(model(x / 2, y), y)"
+    for classes in (3, 20_000):
+        source = loop("pass", before=f"model.last = nn.Linear(6, {classes})", loss=two_losses, steps=5)
+        report = compare(tmp_path / str(classes), source).last_calls
+        assert (report["callsPerStep"], report["rowSeconds"] > 0) == (2, classes > 3)

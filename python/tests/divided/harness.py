@@ -61,6 +61,8 @@ class Run:
     steady: int
     # The calls whose parts have had less padding.
     trimmed: int
+    # The latest report about calls that the link has got.
+    last_calls: dict | None
 
 
 @contextlib.contextmanager
@@ -170,6 +172,7 @@ def run(
         report["ownRows"],
         report["steady"],
         report["trimmed"],
+        report["lastCalls"],
     )
 
 
@@ -232,6 +235,7 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share, is
     report["bytes"] = sum(each.bytes_received for each in connections), sum(each.bytes_sent for each in connections)
     report["ownRows"] = [message["parts"][0]["rows"] for message in messages if message.get("direction") == "forward"]
     report["steady"] = len(steady)
+    report["lastCalls"] = next((message for message in reversed(messages) if message["type"] == "calls"), None)
     report["trimmed"] = sum("tokens" in message["parts"][0] for message in messages if message.get("direction") == "forward")
     for message in messages:
         if message["type"] == "calls" and message["calls"] > 0:

@@ -175,6 +175,20 @@ t.test('with --trainers, no call has run alone, so the verdict claims no gain', 
   t.match(balance.verdict(1), /^divided 5 of 5 calls, with 86 % of a step's work; .*; a step took 40 ms$/)
 })
 
+t.test('the verdict counts a divided loss, and all calls of a step', async t => {
+  const balance = new Balance(true)
+  balance.addTrainer('a', 'a')
+  balance.take({ type: 'site', site: 0, name: 'Net', trains: true, gpu: null })
+  for (let call = 1; call <= 8; call++) {
+    const parts = ['', 'a'].map(trainer => ({ trainer, rows: 4, seconds: 0.01, extraSeconds: 0 }))
+    balance.take({ type: 'pass', site: 0, direction: 'forward', parts })
+    const times = { seconds: 0.05, forwardSeconds: null, rowSeconds: 0.03 * call }
+    balance.take({ type: 'calls', site: 0, calls: 1, callsPerStep: 2, isDivided: true, isRefused: false, ...times })
+  }
+  // Two devices each work for 40 ms of a call's 50.
+  t.match(balance.verdict(1), /^divided 8 of 8 calls, with 89 % of a step's work; .*; a step took 100 ms$/)
+})
+
 t.test("a job's status names the devices that have computed rows, and has the gain of the whole run", async t => {
   const { division, total } = simulate(1, { a: { batch: 1 }, far: { batch: 1, link: 50 } })
   t.same(division.devices, ['a'])

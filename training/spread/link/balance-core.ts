@@ -75,6 +75,8 @@ export class Balance {
   readonly #used = new Set<string>()
   readonly #blocks = { told: new Set<string>() }
   readonly #times = timesWith(() => 0)
+  /** Those of the latest pass. */
+  #parts = 1
   #hasThreads = false
 
   /** @param isForced - whether the script divides all calls equally, so that this only reports */
@@ -162,11 +164,22 @@ export class Balance {
 
   #takeCalls(
     site: Site,
-    { calls, callsPerStep, isDivided, isRefused, seconds, forwardSeconds, ownSeconds = 0 }: Extract<Report, { type: 'calls' }>
+    {
+      calls,
+      callsPerStep,
+      isDivided,
+      isRefused,
+      seconds,
+      forwardSeconds,
+      ownSeconds = 0,
+      rowSeconds = 0
+    }: Extract<Report, { type: 'calls' }>
   ): void {
     const isFirst = site.calls === 0
     const before = site.reported
     this.#times.own = ownSeconds
+    this.#times.computed += (rowSeconds - this.#times.rows) * this.#parts
+    this.#times.rows = rowSeconds
     site.reported = { ...this.#times }
     site.calls += calls
     site.isRefused = isRefused
@@ -198,6 +211,7 @@ export class Balance {
     const took = Math.max(...parts.map(part => part.seconds + part.extraSeconds))
     Object.assign(site, { normalizes, devices: this.#names.size + 1 })
     site.insideSeconds += took
+    this.#parts = parts.filter(({ rows }) => rows > 0).length
     const computed = parts.reduce((sum, part) => sum + part.seconds, 0)
     this.#times[direction] += took
     this.#times.computed += computed

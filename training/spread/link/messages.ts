@@ -22,7 +22,7 @@ export type Report =
       type: 'calls'
       site: number
       calls: number
-      /** The calls from one update of the weights to the next, as far as the whole ones have shown. */
+      /** The calls from one update of the weights to the next, as far as they are known. */
       callsPerStep: number
       isDivided: boolean
       isRefused: boolean
@@ -30,6 +30,8 @@ export type Report =
       forwardSeconds: number | null
       /** The time that the script has spent in gradmesh's calls so far, with their forward passes and the trials that they have awaited. */
       ownSeconds?: number
+      /** That of the operators outside of these calls which have run where their rows are, such as a loss. */
+      rowSeconds?: number
     }
   /** A trainer has computed such a call for the first time, for which it has received `bytes` in `seconds`. */
   | { type: 'ready'; site: number; trainer: string; bytes: number; seconds: number; trainedBytes: number }

@@ -6,6 +6,8 @@ export interface Times {
   /** The time that their passes have taken. */
   forward: number
   backward: number
+  /** That of the operators on their outputs which have been divided too. */
+  rows: number
   /** That of all parts together, and that which the link has added. */
   computed: number
   link: number
@@ -52,6 +54,7 @@ export function timesWith(timeOf: (key: keyof Times) => number): Times {
   return {
     forward: timeOf('forward'),
     backward: timeOf('backward'),
+    rows: timeOf('rows'),
     computed: timeOf('computed'),
     link: timeOf('link'),
     own: timeOf('own')
@@ -65,7 +68,7 @@ function typicalStep(sites: readonly History[]): { main: History; step: Step; ow
   // The longer steps have included a trial or an evaluation.
   const step = main.steps.toSorted((a, b) => a.seconds - b.seconds)[(main.steps.length - 1) >> 1]!
   const own = Math.max(step.own, step.forward)
-  return { main, step, own, outside: Math.max(0, step.seconds - own - step.backward) }
+  return { main, step, own, outside: Math.max(0, step.seconds - own - step.backward - step.rows) }
 }
 
 /** Returns the time of a step on one device. */
@@ -108,7 +111,8 @@ export function describeRun(sites: readonly History[], elapsed: number | undefin
   const limit =
     main.rows < main.devices ? `the batch of ${main.rows} rows` : `${name}, with ${Math.round((100 * time) / step.seconds)} % of a step`
 
-  const work = `${counts}, with ${Math.round(100 * share)} % of a step's work; the limit is ${limit}; a step took ${seconds(step.seconds)}`
+  const ofStep = (ofCall: number): string => seconds(ofCall * main.callsPerStep)
+  const work = `${counts}, with ${Math.round(100 * share)} % of a step's work; the limit is ${limit}; a step took ${ofStep(step.seconds)}`
   if (gain === undefined) return work
-  return `${work} instead of ${seconds(timeAlone(typical))}, and the whole run had about ${gain.toFixed(2)} times the speed of one device`
+  return `${work} instead of ${ofStep(timeAlone(typical))}, and the whole run had about ${gain.toFixed(2)} times the speed of one device`
 }

@@ -98,6 +98,8 @@ class Divider:
                 else:
                     result = divide_chunks(wrapper, args, kwargs, lambda own, named: site.divide(module, own, named, Precedent()))
                 own_seconds = time.perf_counter() - began
+                if result and wrapper is None and torch.is_grad_enabled():
+                    meter.calls_per_step = max(model.rhythm.lengths, default=meter.calls_per_step)
                 if method and wrapper is None and not result:
                     # The modules that it calls go on as they have before it was found.
                     self._candidates = outer

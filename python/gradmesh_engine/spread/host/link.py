@@ -54,6 +54,8 @@ class Link:
         self.has_ended = False
         # The time that the script has spent in gradmesh's calls so far, with their forward passes and the trials that they have awaited.
         self.own_seconds = 0.0
+        # That of the operators outside of these calls which have run where their rows are.
+        self.row_seconds = 0.0
         self._heard_at: float | None = None
         self._socket, other = socket.socketpair()
         self._socket.settimeout(None)

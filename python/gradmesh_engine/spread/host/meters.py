@@ -98,8 +98,8 @@ class Meter:
     def _send(self, calls: int, seconds: float | None) -> None:
         counts = {"site": self._site, "calls": calls, "callsPerStep": self.calls_per_step}
         flags = {"isDivided": self._is_divided, "isRefused": self._is_refused}
-        times = {"seconds": seconds, "forwardSeconds": self._forward_seconds, "ownSeconds": self._link.own_seconds}
-        self._link.send({"type": "calls", **counts, **flags, **times})
+        totals = {"ownSeconds": self._link.own_seconds, "rowSeconds": self._link.row_seconds}
+        self._link.send({"type": "calls", **counts, **flags, **totals, "seconds": seconds, "forwardSeconds": self._forward_seconds})
         self._forward_seconds = None
 
 

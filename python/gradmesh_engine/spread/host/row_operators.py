@@ -5,6 +5,7 @@ This happens below autograd, so the operators of the backward pass come here too
 
 import functools
 import pickle
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -39,7 +40,10 @@ def dispatch(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         if (result := compute_on_known(operator, arguments)) is not None:
             return result
         if (plan := plan_for(operator, arguments)) is not None:
-            return _in_place(operator, plan)
+            began = time.perf_counter()
+            result = _in_place(operator, plan)
+            plan.lead.shards[0].trainer.link.row_seconds += time.perf_counter() - began
+            return result
     fetch = (lambda tensor: tensor.deferred_values.get()) if may_alias(operator) else here
     given, options = tree_map_only(Deferred, fetch, (args, kwargs))
     result = operator(*given, **options)
