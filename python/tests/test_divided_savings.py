@@ -157,3 +157,10 @@ def test_a_trainer_that_gets_less_of_the_weights_computes_the_same_bits(tmp_path
     assert saving.whole.total() == ("output" in edits)
     torch.testing.assert_close(*(torch.load(each.folder / "weights.pt") for each in (saving, whole)), rtol=0, atol=tolerance / 10)
     assert tolerance or saving.printed == whole.printed
+
+
+def test_texts_as_long_as_the_table_of_positions_are_trimmed(tmp_path):
+    positions = "h = self.words(ids) * self.ballast[:64].view(1, 64, 1)[:, : ids.shape[1]]"
+    source = TEXTS.format(**DEFAULTS).replace("h = self.words(ids)", positions).replace("(2,)), 60)", "(2,)), 63)")
+    result = compare(tmp_path, source)
+    assert (result.lines, result.whole, result.trimmed) == ([], {}, 8)

@@ -26,6 +26,11 @@ class Padding(Message):
     fills: list[float | None]
     # For each output, the dimensions that grow by one with each position.
     dims: list[list[int]] = field(default_factory=list)
+    # The operators of a trimmed part and of one with all positions, if they differ only in that slicing all of a table is no slice.
+    synonyms: list[str] = field(default_factory=list, compare=False)
+
+    def untrimmed(self, signature: str) -> str:
+        return signature.replace(self.synonyms[0], self.synonyms[1]) if self.synonyms else signature
 
     def width_of(self, tensors: Sequence[torch.Tensor]) -> int | None:
         widths = {tensors[place].shape[1] for place in self.places}

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import itertools
 from collections.abc import Sequence
 
 import torch
@@ -15,6 +16,7 @@ from .comparison import compare_gradients, gradients_of, tolerance_for, without_
 from .padding import MARGIN, Padding, paddings_in
 from .part import Subject
 from .rows import Join, Layout, folded
+from .trace import operators_in
 
 _PADDED_ROWS = 4
 
@@ -63,7 +65,10 @@ def _ignores(original: Subject, arguments: Arguments, padding: Padding, layout: 
         # The script gets any other output with positions only from a whole call.
         for own, tensor in zip(outputs, (a, b), strict=True) if a.shape == b.shape else ():
             own.append(tensor)
-    assert long.trace is not None
+    assert short.trace is not None and long.trace is not None
+    names = itertools.zip_longest(*([step.name for step in trace.steps] for trace in (short.trace, long.trace)))
+    if {(a, b) for a, b in names if a != b} == {("slice", "alias")}:
+        padding.synonyms = [operators_in(part.summary.signature) for part in parts]
     types, is_on_gpu = long.trace.types, subject.device.type != "cpu"
     if not all(rounding_explains(folded(b), folded(a), tolerance_for("output", types, is_on_gpu)) for a, b in zip(*outputs, strict=True)):
         return False

@@ -119,6 +119,9 @@ class Finding:
     def rule_for(self, summaries: Sequence[Summary], call: DividedCall, denominators: int) -> Rule | None:
         """Returns None if these parts need a trial. `denominators` is the number that each has."""
         rule = self.rules.get(variant_of(summaries, call.sizes))
+        if rule is None and (trim := call.trim) is not None:
+            untrimmed = [dataclasses.replace(each, signature=trim.padding.untrimmed(each.signature)) for each in summaries]
+            rule = self.rules.get(variant_of(untrimmed, call.sizes))
         if rule is not None:
             return None if rule.changed_factors(summaries[0]) else rule
         cleared = self.loops.get(_pattern_of(summaries, call.sizes), {})
