@@ -26,3 +26,8 @@ def make_annotations_readable(function: types.FunctionType) -> None:
         _ = function.__annotations__
     except NameError:
         function.__annotations__ = get_annotations(function, format=Format.STRING)
+
+
+def is_special_module(value: object) -> bool:
+    """Recognizes modules such as `torch.ops` and `torch.backends.cudnn`, which cloudpickle takes for ordinary objects and cannot pickle."""
+    return issubclass(type(value), types.ModuleType) and type(value).__module__.startswith("torch.")

@@ -130,11 +130,19 @@ class WorkerMethod:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._method(*args, **kwargs)
 
+    def definition(self) -> Definition:
+        if _has_state(self.cls):
+            name = self.cls.__name__
+            raise InvalidParametersError(
+                f"each worker would have its own state of {name}; call one key, as in {name}.at(key).{self.name}()"
+            )
+        return _definition(self.cls)
+
     def remote(self, *args: Any, **kwargs: Any) -> Any:
-        return call_once(_definition(self.cls), self.cls, self.name, args, kwargs)
+        return call_once(self.definition(), self.cls, self.name, args, kwargs)
 
     def map(self, *inputs: Iterable[Any], **options: Unpack[MapOptions]) -> Generator[Any]:
-        return map_over(_definition(self.cls), self.cls, self.name, inputs, options)
+        return map_over(self.definition(), self.cls, self.name, inputs, options)
 
 
 class _At:

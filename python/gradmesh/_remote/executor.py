@@ -5,10 +5,10 @@ import functools
 import threading
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from typing import Any
 
-from .classes import WorkerMethod, definition_of
+from .classes import WorkerMethod
 from .definitions import MAX_DEADLINE_S, Definition, define, given
 from .frames import Header, Parts
 from .functions import Function
@@ -49,8 +49,8 @@ class Executor(concurrent.futures.Executor):
         definition, method = self._definition, "call"
         if isinstance(fn, Function):
             definition, target = fn.definition, fn.function
-        elif isinstance(fn, WorkerMethod) and (of_class := definition_of(fn.cls)):
-            definition, target, method = of_class, fn.cls, fn.name
+        elif isinstance(fn, WorkerMethod):
+            definition, target, method = fn.definition(), fn.cls, fn.name
         title = definition.title if definition is not self._definition else getattr(fn, "__name__", type(fn).__name__)
         # The caller may change an array before it is sent.
         parts = [part if type(part) is bytes else bytes(part) for part in dump_arguments(args, kwargs, title)]
@@ -65,6 +65,12 @@ class Executor(concurrent.futures.Executor):
                 self._lines[key] = _Line(definition, method, options)
             self._lines[key].add((future, parts, code))
         return future
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        """Waits for the calls. After Ctrl-C it cancels them instead, because the signal does not reach the workers."""
+        for line in self._lines.values() if kind is KeyboardInterrupt else ():
+            line.abort()
+        self.shutdown()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Takes no further calls. With `cancel_futures`, it cancels those that have not been sent to a node.
@@ -91,6 +97,7 @@ class _Line:
         self._thread: threading.Thread | None = None
         self._feed: Feed | None = None
         self._last_code: Code | None = None
+        self._is_aborted = False
 
     def add(self, call: _Call) -> None:
         with self._lock:
@@ -109,6 +116,11 @@ class _Line:
             futures = [future for future, _, _ in self._waiting]
         for future in futures:
             future.cancel()
+
+    def abort(self) -> None:
+        self._is_aborted = True
+        if (feed := self._feed) is not None:
+            feed.inbox.put(({}, []))
 
     def join(self) -> None:
         if (thread := self._thread) is not None and thread is not threading.current_thread():
@@ -135,6 +147,8 @@ class _Line:
 
     def _serve(self, feed: Feed, running: dict[int, Future[Any]]) -> None:
         while True:
+            if self._is_aborted:
+                raise CancelledError("the program was interrupted")
             while self._waiting and feed.has_room:
                 self._send(feed, running)
             if not running:

@@ -7,6 +7,7 @@ import functools
 import importlib
 import io
 import pickle
+import pkgutil
 import sys
 import threading
 import types
@@ -16,7 +17,7 @@ from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
 
-from gradmesh_engine.user_functions import make_annotations_readable, reduce_code
+from gradmesh_engine.user_functions import is_special_module, make_annotations_readable, reduce_code
 
 from .._errors import InvalidParametersError
 from . import sources
@@ -71,6 +72,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc,unused-ignore]
             make_annotations_readable(value)
         if kind is types.FunctionType or isinstance(value, type):
             return self._reduce_definition(value)
+        if is_special_module(value):
+            return pkgutil.resolve_name, (value.__name__,)
         if kind is types.ModuleType and sources.is_own(value):
             variables = {name: item for name, item in vars(value).items() if name not in ("__builtins__", "__loader__", "__spec__")}
             return _same, (self._module_of(vars(value)),), variables

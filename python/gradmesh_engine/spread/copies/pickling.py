@@ -18,7 +18,7 @@ from torch import nn
 from ...compat.torch_calls import compiler_settings, without_compiler, without_interception
 from ...compat.torch_tensors import WrapperTensor
 from ...introspection import refill
-from ...user_functions import make_annotations_readable, reduce_code
+from ...user_functions import is_special_module, make_annotations_readable, reduce_code
 from ..doubts import Doubt, describe_error
 from .snapshot import Missing, Snapshot, forbids_pickling, is_native_class, is_user_module
 
@@ -59,8 +59,7 @@ def dump(root: Any, snapshot: Snapshot, device: torch.device) -> bytes:
         def reducer_override(self, value: Any) -> Any:
             if isinstance(value, types.CodeType):
                 return reduce_code(self, value)
-            # `torch.ops` and `torch.backends.cudnn` are such modules, which cloudpickle takes for ordinary objects.
-            if isinstance(value, types.ModuleType) and type(value).__module__.startswith("torch."):
+            if is_special_module(value):
                 return pkgutil.resolve_name, (value.__name__,)
             if isinstance(value, types.FunctionType):
                 make_annotations_readable(value)
