@@ -103,7 +103,7 @@ export function describeRun(sites: readonly History[], elapsed: number | undefin
   const partTime = part === undefined ? 0 : Math.min(outside, Math.max(0, forwardOf(part) - own) * (main.trains ? 3 : 1))
   const limits: [number, string][] = [
     [step.link, 'the link'],
-    [own - step.forward, 'the batch, whose work is small beside that of dividing it'],
+    [own - step.forward, 'the work of dividing so small a batch'],
     [outside - partTime, 'the work outside the model, such as the data loader and the optimizer'],
     [partTime, `the part of ${part?.name} that stays whole`]
   ]
