@@ -63,7 +63,7 @@ export class FleetNode {
     this.#flags = flags
     const own = ['--state-dir', this.stateDir, '--listen', `/ip4/${address}/tcp/4001`]
     const env = { NODE_OPTIONS: `--import=${PRELOAD}`, GRADMESH_TEST_CONDITIONS: this.#conditionsFile, GRADMESH_INVITE: '' }
-    const child = this.#testbed.spawn(this.host, [process.execPath, LAUNCHER, 'join', ...own, ...flags()], env)
+    const child = this.#testbed.spawn(this.host, [process.execPath, LAUNCHER, 'join', '--allow-data', ...own, ...flags()], env)
     this.#process = child
     child.once('exit', (code, signal) => {
       if (this.#process === child) this.#testbed.fail(new Error(`the node on ${name} ended by itself with ${signal ?? code}`))

@@ -31,7 +31,7 @@ export async function startNode(host: Host, flags: string[] = [], options: NodeO
   const invite = invitedBy ? ['--invite', await invitedBy.client.invite({ ttl: 600_000 })] : []
   const slots = flags.includes('--gpus') ? [] : ['--cpus', '1']
   // A spare process would take seconds of a core after each job. Other releases ignore the variable.
-  const env = { GRADMESH_WARM_START: 'false', ...options.env }
+  const env = { GRADMESH_WARM_START: 'false', GRADMESH_ALLOW_DATA: 'true', ...options.env }
   const command = host.start([launcher, 'join', '--json', ...slots, ...invite, ...flags], { ...options, env })
   const [line] = await command.waitFor(/^\{.*"type":"joined".*\n/m)
   const stateDir = host.path(STATE_FOLDER)

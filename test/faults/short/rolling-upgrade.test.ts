@@ -27,7 +27,8 @@ t.test('a job of the previous release applies each sample once per epoch while i
   for (const { name, process } of nodes) {
     process.kill('SIGTERM')
     await ended(process)
-    client = (await cluster.join(name)).client
+    // The job reads a path, for which the changelog asks for this flag.
+    client = (await cluster.join(name, ['--allow-data'])).client
     await cluster.members(3)
     await trainOnAll()
   }
