@@ -52,7 +52,7 @@ const PROGRAMS: Record<string, Program> = {
   'own-unet': { file: OWN_LOOP, steps: 50, args: ['unet'] },
   'own-lora-outside': { file: OWN_LOOP, steps: 30, args: ['lora-outside'], model: 'distilbert/distilgpt2', megabits: 1000 },
   'own-encoder': { ...ENCODER, file: OWN_TUNING, args: ['unequal'] },
-  'own-bf16': { file: OWN_TUNING, steps: 20, args: ['bf16'], model: 'distilbert/distilbert-base-uncased', megabits: 500 },
+  'own-bf16': { file: OWN_TUNING, steps: 40, args: ['bf16'], model: 'distilbert/distilbert-base-uncased', megabits: 1000 },
   'narrow-gpt2': { file: OWN_LOOP, steps: 400, args: ['narrow-gpt2'], flags: ['--trainers', '2'] },
   'narrow-resnet50': { file: OWN_LOOP, steps: 400, args: ['narrow-resnet50'], flags: ['--trainers', '2', '--local-batch-norm'] },
   'own-mlp': { file: OWN_LOOP, steps: 40_000, args: ['mlp'] },
