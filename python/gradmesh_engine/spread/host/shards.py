@@ -8,6 +8,7 @@ import torch
 
 from ..copies.streams import wait_for_mark
 from ..messages import FetchShard, Freed
+from .link import Link
 
 
 class Recipe:
@@ -31,6 +32,7 @@ class Recipe:
 
 
 class Holder(Protocol):
+    link: Link
     id: str
     freed: list[Freed]
     shards: weakref.WeakValueDictionary[int, Shard]
