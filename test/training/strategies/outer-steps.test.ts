@@ -62,6 +62,12 @@ for (const [strategy, options] of [
   })
 }
 
+t.test('a trainer that leaves waits for a new owner that has joined at the same moment', async t => {
+  const { violation, trace } = outerSteps('async-diloco').run(129986605)
+  t.match(trace.join(', '), /t4 joins, .* t1 leaves/)
+  t.equal(violation, undefined)
+})
+
 t.test('the simulation catches an outer step that counts the local steps twice', async t => {
   caught(t, outerSteps('async-diloco', { 'outer-lr': 2 }), 10, "a trainer's steps count once")
 })

@@ -91,10 +91,10 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
       return effects
     },
 
-    settled: ({ phase, requests, ending, replies, awaited }) =>
+    settled: ({ phase, requests, ending, replies, awaited, owned }) =>
       phase === 'frozen' ||
       phase === 'left' ||
-      (phase === 'leaving' && awaited.size === 0) ||
+      (phase === 'leaving' && awaited.size === 0 && owned.size === 0) ||
       (phase === 'training' &&
         (ending === 'over' || (ending === 'no' && requests.length === 0)) &&
         replies.every(r => r.sending.size === 0)),
@@ -312,6 +312,8 @@ function handleMessage(state: ShardsState, from: string, body: Uint8Array, effec
     case 'query':
       addParticipant(state, from, effects)
       owner.onQuery(state, from, message.shard, effects)
+      // The new owner may have joined after this trainer began to leave.
+      if (state.phase === 'leaving' && state.neighbours.includes(from)) state.awaited.add(from)
       break
     case 'have':
       owner.onHave(state, from, message, effects)
@@ -466,9 +468,13 @@ function rest(state: ShardsState): void {
   stopWaitingFor(state, state.self)
 }
 
-/** Repeats `leave` until every peer has confirmed that it needs nothing more. */
+/**
+ * Repeats `leave` until every peer has confirmed that it needs nothing more. A shard that none of them has asked for may belong to a trainer
+ * that has just joined, so its query has until the next repetition to arrive.
+ */
 function announceLeave(state: ShardsState, effects: StrategyEffect[]): void {
-  if (state.phase !== 'leaving' || state.awaited.size === 0) return
+  if (state.phase === 'leaving' && state.awaited.size === 0) state.phase = 'left'
+  if (state.phase !== 'leaving') return
   for (const name of state.awaited) sendShardMessage(name, { type: 'leave' }, effects)
   effects.push({ type: 'setTimer', id: 'leave', delay: ANNOUNCE_INTERVAL_MS })
 }
