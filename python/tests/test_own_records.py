@@ -40,6 +40,34 @@ torch.save([trainer.batches, trainer.kept], "records.pt")
 LOGGED = 'self.log({"mean": scores.mean().item(), "highest": scores.max().item(), "kind": "batch"})'
 STORED = """self.batches += 1
         self.stored["train"]["mean"].append(scores.mean().item())"""
+LOGGED_FIRST = f"if self.is_world_process_zero(): {LOGGED}"
+STORED_FIRST = 'if self.state.is_world_process_zero: self.stored["train"]["mean"].append(scores.mean().item())'
+# This is how the trainers of ms-swift 4.6 measure.
+MEANS = """
+import collections
+class MeanMetric:
+    def __init__(self):
+        self.state, self.count = 0.0, 0
+    def update(self, value):
+        values = value if isinstance(value, list) else value.flatten().tolist()
+        self.state, self.count = self.state + sum(values), self.count + len(values)
+class Swift(Trainer):
+    def __init__(self, *args, **kwargs):
+        self.custom_metrics = {mode: collections.defaultdict(MeanMetric) for mode in ("train", "eval")}
+        super().__init__(*args, **kwargs)
+    def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+        outputs = model(**inputs, num_items_in_batch=num_items_in_batch)
+        means, labels = self.custom_metrics["train" if model.training else "eval"], inputs["labels"][:, 1:]
+        means["token_acc"].update((outputs.logits[:, :-1].argmax(-1) == labels)[labels >= 0].tolist())
+        means["first"].update(outputs.logits[:, 0].detach().mean())
+        return (outputs.loss, outputs) if return_outputs else outputs.loss
+    def log(self, logs, *args, **kwargs):
+        for name, mean in self.custom_metrics["train" if self.model.training else "eval"].items():
+            logs |= {name: mean.state / mean.count} if mean.count else {}
+            mean.__init__()
+        super().log(logs, *args, **kwargs)
+train(Swift, eval_strategy="epoch")
+"""
 COLLECTING = """
 class Collecting(Module):
     def __init__(self):
@@ -62,9 +90,21 @@ RECORDS = """self.trajectory.append((self.global_step, loss.item()))
         self.total += loss.item() * len(batch[0])"""
 
 
-@pytest.mark.parametrize("line", [LOGGED, STORED], ids=["logged", "stored"])
+@pytest.mark.parametrize("line", [LOGGED, STORED, LOGGED_FIRST, STORED_FIRST], ids=["logged", "stored", "logged first", "stored first"])
 def test_the_metrics_of_a_trainers_subclass_cover_each_batch(line):
     Case("hf", MEASURING.format(line), schedule=CUT).check()
+
+
+def test_the_means_of_ms_swift_cover_each_batch():
+    Case("hf", MEANS, schedule=CUT).check()
+
+
+def test_what_a_lightning_module_measures_on_the_first_process_covers_each_batch():
+    lines = """if self.trainer.is_global_zero:
+            self.log("input", batch[0].mean(), on_epoch=True, rank_zero_only=True)
+            self.total += loss.item() * len(batch[0])"""
+    saving = """torch.save(module.trainer.callback_metrics["input_epoch"], "input.pt")"""
+    Case("lightning", COLLECTING.format(lines) + saving, schedule=Schedule(2)).check()
 
 
 def test_a_logged_value_of_a_subclass_that_does_not_combine_stops_the_job():

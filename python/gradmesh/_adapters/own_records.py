@@ -15,8 +15,11 @@ import torch
 
 from gradmesh_engine.introspection import is_numpy_array
 
+from .own_code import mentioned_names
+
 # The job looks into dictionaries of up to this size.
 _MAX_ENTRIES = 1024
+_FIRST_PROCESS = ("is_world_process_zero", "is_local_process_zero", "is_global_zero")
 
 
 class Records:
@@ -46,14 +49,41 @@ def only_added_to(definitions: Iterable[Any]) -> dict[str, bool]:
     """
     uses, additions, indexed = Counter[str](), Counter[str](), set[str]()
     for definition in definitions:
-        try:
-            nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(getattr(definition, "fget", definition))))))
-        except OSError, TypeError, SyntaxError:
+        if not (nodes := _nodes_of(definition)):
             return {}
         uses.update(node.attr for node in nodes if isinstance(node, ast.Attribute))
         indexed.update(node.value.attr for node in nodes if isinstance(node, ast.Subscript) and isinstance(node.value, ast.Attribute))
         additions.update(filter(None, map(_added_to, nodes)))
     return {name: name in indexed for name, count in additions.items() if count == uses[name]}
+
+
+def measures_on_first_process(definitions: Iterable[Any]) -> bool:
+    """Returns whether some functions may log or record a value only if their rank is 0. One that only prints or uploads there does not."""
+    asking = [own for own in definitions if not mentioned_names(own).isdisjoint(_FIRST_PROCESS)]
+    return any(not (nodes := _nodes_of(own)) or any(map(_may_guard_measure, nodes)) for own in asking)
+
+
+def _may_guard_measure(node: ast.AST) -> bool:
+    def asks(part: ast.AST) -> bool:
+        return any(isinstance(inner, ast.Attribute) and inner.attr in _FIRST_PROCESS for inner in ast.walk(part))
+
+    def may_measure(inner: ast.AST) -> bool:
+        match inner:
+            case ast.Return() | ast.Call(func=ast.Attribute(attr="update") | ast.Attribute(value=ast.Name(id="self"))):
+                return not asks(inner) or isinstance(inner, ast.Return)
+        return _added_to(inner) is not None
+
+    if isinstance(node, ast.Assign | ast.AnnAssign | ast.Return):
+        return asks(node)
+    return isinstance(node, ast.If | ast.BoolOp) and asks(getattr(node, "test", node)) and any(map(may_measure, ast.walk(node)))
+
+
+def _nodes_of(definition: Any) -> list[ast.AST]:
+    """Returns none if the source is unknown."""
+    try:
+        return list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(getattr(definition, "fget", definition))))))
+    except OSError, TypeError, SyntaxError:
+        return []
 
 
 def _is_followed(value: Any, is_indexed: bool) -> bool:

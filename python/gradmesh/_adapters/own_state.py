@@ -32,9 +32,9 @@ from gradmesh_engine.interface import (
 from gradmesh_engine.introspection import is_numpy_array, refill
 from gradmesh_engine.user_code import is_custom
 
-from .common import takes_steps_together
+from .common import shares_effects, takes_steps_together
 from .own_code import assigned_names, mentioned_names, own_classes, own_methods, reached_methods
-from .own_records import Records, only_added_to
+from .own_records import Records, measures_on_first_process, only_added_to
 from .own_variables import Attributes, is_project_class, outer_variables
 
 _SCALARS = (type(None), bool, int, float, str)
@@ -94,6 +94,7 @@ class OwnState:
         layers = list(filter(is_project_class, {type(layer) for layer in model.modules() if layer is not model}))
         self._names_in_computation = {name for definition in (*computation, *layers) for name in mentioned_names(definition)}
         self._records = self._find_records([*computation, *layers], reached_methods([*owners, *declaring], _BETWEEN_BATCHES), records)
+        self._measures_on_first = shares_effects() and takes_steps_together() and measures_on_first_process(computation)
         # The first step that this trainer has computed, and why one that is later than the job's first lacks something of a library's.
         self._first_step: int | None = None
         self._lack: str | None = None
@@ -135,6 +136,14 @@ class OwnState:
     def may_call(self, name: str) -> bool:
         """Whether the script's code for a batch mentions a method."""
         return name in self._names_in_computation
+
+    def is_first_process(self, job: Job) -> bool:
+        """Returns what the framework answers a script that asks whether its rank is 0.
+
+        One process would measure every batch, so all trainers must do that for their parts if the code for a batch asks before it logs.
+        """
+        computing = job.runner.computing if self._measures_on_first else None
+        return job.trainer.is_main if computing is None else not computing.micro_batch.rank
 
     def _add_holder(self, label: str, holder: Any, mentioned: Iterable[str] = ()) -> None:
         """`mentioned` has the names in the code that uses the object."""

@@ -15,6 +15,7 @@ from gradmesh_engine.interface import FrameworkState, Job, job_settings
 from .._adapters.common import LoaderDraws, Start, report_lost_best, shares_effects, takes_steps_together
 from .._adapters.own_code import mentioned_names, own_classes
 from .._adapters.own_state import OwnState
+from ._metrics import BatchMetrics
 from ._work import Work
 
 _CONTROLS = {"should_training_stop", "should_epoch_stop", "should_save", "should_evaluate", "should_log"}
@@ -26,10 +27,12 @@ class TrainerProgress(FrameworkState):
     def __init__(self, trainer: Any, start: Start, attached: list[Any]) -> None:
         self._trainer = trainer
         self.start = start
-        self.shares_metrics = takes_steps_together() and not job_settings().is_split and trl.collects_metrics(trainer)
+        self._metrics = BatchMetrics(trainer)
+        self.shares_metrics = takes_steps_together() and not job_settings().is_split and bool(self._metrics)
         self.draws = LoaderDraws()
         callbacks = trainer.callback_handler.callbacks
         shared = [*attached, trainer.optimizer, trainer.model_wrapped, trainer.state, trainer.control, trainer.args]
+        shared += self._metrics.shared if self.shares_metrics else []
         self.own = OwnState([trainer, *callbacks], trainer.model, shared, records=trl.RECORDS)
         self._has_own_control = any(_CONTROLS & mentioned_names(kind) for callback in callbacks for kind in own_classes(callback))
         self.is_loaded = False
@@ -52,7 +55,7 @@ class TrainerProgress(FrameworkState):
     def add_work(self, work: Work) -> None:
         trainer = self._trainer
         for part in work.metrics:
-            trl.add_metrics(trainer, part)
+            self._metrics.add(part)
         if takes_steps_together():
             self._shared_tokens += work.tokens
         trainer.current_flos += float(work.operations)
@@ -83,7 +86,7 @@ class TrainerProgress(FrameworkState):
             "start": list(self.start) if self.start.step > 0 else None,
             "draws": self.draws.count,
             "permutations": list(self.draws.permutations),
-            "metrics": _to_json(trl.collected_metrics(trainer)) if self.shares_metrics else None,
+            "metrics": _to_json(self._metrics.collected()) if self.shares_metrics else None,
             "own": self.own.state_dict(),
             "operations": [float(trainer.state.total_flos), float(trainer.current_flos)] if takes_steps_together() else None,
         }
@@ -111,7 +114,7 @@ class TrainerProgress(FrameworkState):
         self.draws.permutations = list(state.get("permutations", []))
         self.own.load_state_dict(state.get("own", {}))
         if "metrics" in state and self.shares_metrics:
-            trl.load_metrics(trainer, json.loads(state["metrics"]))
+            self._metrics.load(json.loads(state["metrics"]))
         if "operations" in state:
             trainer.state.total_flos, trainer.current_flos = state["operations"]
         self.is_loaded = True

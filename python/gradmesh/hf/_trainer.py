@@ -354,8 +354,10 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             work = Work() if step.is_trial or computing.micro_batch.is_filler else by_attempt[step.attempts]
             # As in one process, `sync_gradients` is true for the step's last batch, whichever trainers compute it.
             is_last = step.batch_index // (self.job.ranks or 1) >= self.current_gradient_accumulation_steps - 1
+            is_first = self.__progress.own.is_first_process(self.job)
             with (
                 replaced(self.accelerator.gradient_state, sync_gradients=is_last),
+                replaced(self.state, is_world_process_zero=is_first, is_local_process_zero=is_first),
                 self.__terms.offering(computing, labels) as count,
                 replaced(self, current_gradient_accumulation_steps=batches),
                 self.__work.counting(work, computing, batch),
@@ -405,7 +407,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     # Logs, evaluations and checkpoints
 
     def is_world_process_zero(self) -> bool:
-        return self.__epochs is None or self.job.trainer.is_main
+        return self.__epochs is None or self.__progress.own.is_first_process(self.job)
 
     def is_local_process_zero(self) -> bool:
         return self.is_world_process_zero()

@@ -9,13 +9,13 @@ from typing import Any
 import torch
 
 from gradmesh_engine.compat import transformers as compat
-from gradmesh_engine.compat import trl
 from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.torch import without_compiling
 from gradmesh_engine.interface import IGNORED, Computation, Job, LoggedPart, StepLogs, logger, numbers_in, preserving_buffers
 
 from .._adapters.common import can_travel, takes_steps_together
 from .._adapters.own_code import own_methods
+from ._metrics import BatchMetrics
 
 # In a larger group, the forward passes of a whole step would hold up the recovery for more than a few steps' time.
 _MAX_REPEATED_SHARES = 8
@@ -30,7 +30,7 @@ class Work:
     tokens: int = 0
     # The size of each sample's input in a padded micro-batch, by the positions of its samples.
     lengths: dict[range, int] = field(default_factory=dict)
-    # What one of TRL's trainers has measured in each micro-batch.
+    # What the trainer of a library has measured in each micro-batch.
     metrics: list[dict[str, Any]] = field(default_factory=list)
     # The calls of `log` in each micro-batch. In the whole step's work, it has the argument of each call that one process would make.
     logs: list[dict[str, Any]] = field(default_factory=list)
@@ -51,6 +51,7 @@ class WorkCounter:
         self._trainer = trainer
         self._job: Job = trainer.job
         self._shares_metrics = shares_metrics
+        self._metrics = BatchMetrics(trainer)
         self._shares_logs = shares_logs
         # The arguments of those calls in the current micro-batch.
         self._calls: list[dict[str, Any]] | None = None
@@ -68,7 +69,7 @@ class WorkCounter:
         calls: list[dict[str, Any]] = []
         self._calls = calls if self._shares_logs else None
         try:
-            with trl.collecting_apart(self._trainer, work.metrics) if self._shares_metrics else contextlib.nullcontext():
+            with self._metrics.collecting_apart(work.metrics) if self._shares_metrics else contextlib.nullcontext():
                 yield
         finally:
             self._calls = None
@@ -201,7 +202,7 @@ class WorkCounter:
         """Returns whether the whole batch has fitted in the device's memory."""
         trainer = self._trainer
         with contextlib.suppress(torch.OutOfMemoryError):
-            with torch.no_grad(), without_compiling(), preserving_buffers(trainer.model), trl.collecting_apart(trainer, work.metrics):
+            with torch.no_grad(), without_compiling(), preserving_buffers(trainer.model), self._metrics.collecting_apart(work.metrics):
                 compat.run_training_forward(trainer, batch)
             return True
         return False
@@ -247,5 +248,6 @@ def _join_by_rules(parts: list[dict[str, Any]], job: Job) -> list[dict[str, Any]
         for name in sorted({name for part in own for name in part["parts"]}):
             calls = itertools.zip_longest(*(part["parts"].get(name, []) for part in own))
             lists[name] = [job.runner.join_logged(name, [part for part in call if part is not None]) for call in calls]
-        joined.append({"lists": lists, "tokens": sum(part["tokens"] for part in own)})
+        sums = [item for part in own for item in part.get("sums", ())]
+        joined.append({"lists": lists, "tokens": sum(part["tokens"] for part in own), "sums": sums})
     return joined

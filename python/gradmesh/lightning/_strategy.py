@@ -233,7 +233,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         has_whole_batches = not (job.is_asynchronous or isinstance(data_loader_in(self.__loader).dataset, IterableDataset))
         if not has_whole_batches:
             for name in self.__hooks_with_batch - {HOOK}:
-                logger.warning(f"{name} gets an empty tensor for the batch of a stream or of an asynchronous strategy")
+                report_difference(
+                    f"{name} gets an empty tensor for the batch of a stream or of an asynchronous strategy; use it in training_step"
+                )
             self.__hooks_with_batch = set()
         self.__hooked = HookedBatches(self, job, has_whole_batches)
         self.__changes.callback(self.__hooked.close)
@@ -552,7 +554,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     @property
     def is_global_zero(self) -> bool:
-        return self.job is None or self.job.trainer.is_main
+        return self.job is None or self.__progress.own.is_first_process(self.job)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         return bool(self.job.from_main(bool(decision))) if self.job is not None and self.__is_training else decision
