@@ -24,6 +24,7 @@ export { type Entry, isSameTime, isSameVersion, parentsOf } from './entry.ts'
 export { HELD, Journal } from './journal.ts'
 export {
   contentDigestOf,
+  type Detail,
   describeLeftBehind,
   describeOtherFiles,
   differencesFrom,

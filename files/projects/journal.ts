@@ -84,6 +84,12 @@ export class Journal {
   readonly missed = new Map<string, number>()
   /** The folders that it has listed by then. */
   readonly listed = new Map<string, number>()
+  /** What the script has needed by then of the user's files that have stayed behind. */
+  readonly needed = new Map<string, number>()
+  /** Those of these files that the script has removed at any time, although this machine has never had them. */
+  readonly discarded = new Map<string, number>()
+  /** The user's files that the job had removed when this trainer became the main one. */
+  readonly gone = new Map<string, number>()
   /** What a program's command has named, if its borrowed files were too large to copy. */
   readonly linked = new Map<string, number>()
   /** The commands of the script that may append to files. Each has its text in place of a path. */

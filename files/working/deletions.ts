@@ -48,10 +48,12 @@ export class Deletions {
   }
 
   #missing(): string[] {
-    const { given, borrowed } = this.#journal
-    if (given.size + borrowed.size !== this.#records) {
-      this.#records = given.size + borrowed.size
-      const files = [...new Set([...given.keys(), ...borrowed.keys()])].filter(file => file.startsWith(`${this.#cwd}/`))
+    const { given, borrowed, discarded } = this.#journal
+    if (given.size + borrowed.size + discarded.size !== this.#records) {
+      this.#records = given.size + borrowed.size + discarded.size
+      const files = [...new Set([...given.keys(), ...borrowed.keys(), ...discarded.keys()])].filter(file =>
+        file.startsWith(`${this.#cwd}/`)
+      )
       this.#folders = Array.from(Map.groupBy(files, dirname), ([path, own]) => ({ path, names: own.map(file => basename(file)) }))
     }
     return this.#folders.flatMap(folder => {

@@ -126,9 +126,10 @@ export class SideEffects {
 
   #marked(change: Change, snapshot: Snapshot): Change {
     const { file, entry } = change
-    const { given, borrowed } = this.#journal
+    const { given, borrowed, discarded } = this.#journal
     const saved = snapshot.files.get(entry.path)?.entry
-    const isUnseen = saved === undefined ? this.#location === 'away' && !given.has(file) && !borrowed.has(file) : saved.isUnseen
+    const isKnown = given.has(file) || borrowed.has(file) || discarded.has(file)
+    const isUnseen = saved === undefined ? this.#location === 'away' && !isKnown : saved.isUnseen
     const isPartial =
       isUnseen && !this.#journal.removed.has(file) && (saved === undefined ? this.#journal.sought.has(file) : saved.isPartial)
     const isNamed = entry.type === 'folder' && this.#namedPaths.some(path => `${path}/`.startsWith(`${file}/`))

@@ -19,23 +19,31 @@ class _Differences:
 
     def __init__(self) -> None:
         self._agree: Callable[[str, Any], tuple[Any, bool]] = lambda _name, value: (value, True)
-        self._stops = False
+        self.stops = False
+        self._refusal: str | None = None
         self._pending: str | None = None
 
     def enter_job(self, agree: Callable[[str, Any], tuple[Any, bool]], stops: bool) -> None:
         """`agree` is that of a `Trainer`. Without this call, the script runs alone, and so has the result of plain Python."""
-        self._agree, self._stops = agree, stops
+        self._agree, self.stops = agree, stops
 
     def report(self, text: str) -> None:
         """`text` names the cause and its remedy. If the job goes on, it is a warning that only the first trainer gives."""
-        if self._stops:
+        if self.stops:
             self._pending = self._pending or self._agree(_FINDING, text)[0]
         elif self._agree(f"{_FINDING}_{zlib.crc32(text.encode())}", True)[1]:
             logger.warning(text)
 
+    def refuse(self, text: str) -> UsageError:
+        """Returns an error to raise in the script's own code. It is raised again at the next stop, in case the script catches it."""
+        self._refusal = self._refusal or text
+        return UsageError(text)
+
     def stop_if_any(self, of_all_trainers: bool = False) -> None:
         """Raises a UsageError for the first difference. Asking for those of the other trainers takes a round trip."""
-        if self._stops and of_all_trainers:
+        if self._refusal is not None:
+            raise UsageError(self._refusal)
+        if self.stops and of_all_trainers:
             self._pending = self._pending or self._agree(_FINDING, None)[0]
         if self._pending is not None:
             raise UsageError(self._pending + _REMEDY)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import errno
+import fnmatch
 import functools
 import os
+import re
 import stat
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from types import FrameType
 from typing import Any, Protocol
 
 
@@ -122,6 +125,18 @@ def present_folders_through(view: View) -> None:
     replacements.update(readlink=readlink, listdir=listdir, scandir=scandir)
     for name, replacement in replacements.items():
         replace_in_os(name, replacement)
+
+
+def filter_of_listing(callers: Iterable[FrameType]) -> Callable[[str], object] | None:
+    """Returns what `glob` or `Path.glob` will keep of the listing that they are making. For `**`, that matches only the name `/`."""
+    for frame in callers:
+        name = frame.f_code.co_name if frame.f_globals.get("__name__") == "glob" else None
+        if name in ("_rlistdir", "select_recursive_step"):
+            return "/".__eq__
+        if name == "_glob1" or name == "select_wildcard":
+            match = frame.f_locals["match"] if name == "select_wildcard" else re.compile(fnmatch.translate(frame.f_locals["pattern"])).match
+            return match and (lambda entry, match=match: entry != "/" and match(entry))
+    return None
 
 
 def replace_in_os(name: str, replacement: Callable[..., Any]) -> None:

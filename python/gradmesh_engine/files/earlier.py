@@ -36,25 +36,25 @@ class EarlierResults:
         self._paths: set[str] = set()
         self._folders: set[str] = set()
         self._runs: list[str] = []
-        self._left_behind: LeftBehind | None = None
+        self.left_behind = LeftBehind(journal, self._project)
         self._load()
 
     @property
     def may_be_missing(self) -> bool:
-        return self._misses_left > 0 or bool(self._paths or self._left_behind)
+        return self._misses_left > 0 or bool(self._paths or self._folders or self.left_behind)
 
     def end_start(self) -> None:
         self._misses_left = 0
-        self._left_behind = LeftBehind(self._journal.job_folder)
+        self.left_behind.end_start()
         self._load()
 
     def supply(self, given: str, is_read: bool = False) -> bool:
         """Waits for a path that the script needs, or for the folder that it would be in. Returns whether it has waited."""
-        path = self._path_in_project(given) if self.may_be_missing and not os.path.lexists(given) else None
+        path = self.path_in_project(given) if self.may_be_missing and not os.path.lexists(given) else None
         if path is None:
             return False
-        if self._left_behind and path not in self._paths:
-            self._left_behind.check(path, is_read)
+        if self.left_behind and path not in self._paths and self.left_behind.examine(path, is_read):
+            return True
         if path not in self._paths and self._misses_left > 0 and not self._journal.has("missed", self._project + path):
             self._misses_left -= 1
             with contextlib.suppress(OSError):
@@ -65,11 +65,13 @@ class EarlierResults:
             return False
         self._ask(path, lists=False)
         self._paths.discard(path)
+        if self.left_behind and not os.path.lexists(given):
+            self.left_behind.examine(self.path_in_project(given) or path, is_read)
         return True
 
     def supply_listing(self, given: str) -> None:
         """Waits for the entries of a folder that the script is about to list."""
-        path = self._path_in_project(given) if self._folders or self._misses_left > 0 else None
+        path = self.path_in_project(given) if self.may_be_missing else None
         if path and self._misses_left > 0 and not self._journal.has("listed", self._project + path):
             self._misses_left -= 1
             with contextlib.suppress(OSError):
@@ -77,6 +79,8 @@ class EarlierResults:
         if path in self._folders:
             self._ask(path, lists=True)
             self._folders.discard(path)
+        if self.left_behind and path is not None:
+            self.left_behind.before_listing(path)
 
     def run_folders_in(self, folder: str) -> set[str]:
         """Returns the names in a real folder that are run folders on the user's machine."""
@@ -92,7 +96,7 @@ class EarlierResults:
                     path = os.path.dirname(path)
                     self._folders.add(path)
 
-    def _path_in_project(self, given: str) -> str | None:
+    def path_in_project(self, given: str) -> str | None:
         with contextlib.suppress(OSError, ValueError):
             path = os.path.join(os.path.abspath(given), "")
             if path.startswith(self._project) and (path := os.path.join(os.path.realpath(path), "")).startswith(self._project):

@@ -40,6 +40,10 @@ class Programs:
 
     def prepare(self, arguments: list[str], cwd: str, is_users: bool) -> None:
         """Prepares what a command names. One of the user's own code may also look at the rest of the project, as `make` does."""
+        if is_users and self._earlier.left_behind and self._earlier.left_behind.is_followed:
+            words = arguments if len(arguments) > 1 and arguments[1] != "-c" else _WORD.findall(arguments[-1])
+            paths = (self._earlier.path_in_project(os.path.join(cwd, word)) for word in words[1:] if not word.startswith("-"))
+            self._earlier.left_behind.before_program(words, [path for path in paths if path])
         for path in self._named_by(arguments, cwd):
             if os.path.isfile(path) and not os.path.islink(path):
                 # The program may write there in place.

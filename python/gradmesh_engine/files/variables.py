@@ -95,7 +95,9 @@ def _hash_of(text: str) -> bytes:
 
 def stop_script(message: str, is_of_node: bool = False) -> NoReturn:
     # Under `mesh run`, this package has another name, and the engine is not loaded.
-    errors = sys.modules.get(f"{__name__.partition('.')[0]}.errors")
+    errors, stops = (sys.modules.get(f"{__name__.partition('.')[0]}.{name}") for name in ("errors", "differences"))
     if errors is None:
         raise SystemExit(f"gradmesh: {message}")
-    raise errors.IneligibleNodeError(message) if is_of_node else errors.UsageError(message)
+    if is_of_node:
+        raise errors.IneligibleNodeError(message)
+    raise errors.UsageError(message) if stops is None else stops.differences.refuse(message)

@@ -113,6 +113,8 @@ class Writes:
         self._overlay: Overlay | None = None
         self._read: set[str] = set()
         self.earlier = EarlierResults(self.journal, self.folders[0], is_starting=notes_misses or made is not None)
+        if notes_misses:
+            self.earlier.left_behind.load()
         self._programs = Programs(self.journal, self.folders[0], self.earlier)
 
     def install(self) -> None:
@@ -199,6 +201,20 @@ class Writes:
         if event in (*_MOVING_EVENTS, "os.link", "sqlite3.connect") or (event == "open" and not arguments[2] & (os.O_WRONLY | os.O_TRUNC)):
             self.earlier.supply(_path_of(arguments[0]) or path, is_read=event == "open" and not arguments[2] & _WRITE_FLAGS)
         self.earlier.supply(os.path.dirname(path) or os.curdir)
+        if self.earlier.left_behind and self.earlier.left_behind.is_followed:
+            self._follow_left_behind(event, path, arguments)
+
+    def _follow_left_behind(self, event: str, given: str, arguments: tuple[Any, ...]) -> None:
+        left_behind = self.earlier.left_behind
+        if event == "open" and not arguments[2] & _WRITE_FLAGS:
+            return left_behind.before_read(given)
+        path = self.earlier.path_in_project(given)
+        if event == "os.rename":
+            left_behind.before_move(self.earlier.path_in_project(os.fsdecode(arguments[0])), path)
+        elif path and event in ("os.remove", "shutil.rmtree") and not os.path.islink(given):
+            left_behind.before_removal(path, is_recursive=event == "shutil.rmtree")
+        elif path and event in ("open", "sqlite3.connect", "os.truncate"):
+            left_behind.before_write(path, arguments[2] if event == "open" else os.O_RDWR)
 
     def _before_open(self, path: str, flags: int, is_certain: bool) -> None:
         if not flags & (os.O_WRONLY | os.O_TRUNC):

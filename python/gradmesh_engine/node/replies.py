@@ -224,6 +224,8 @@ class Probe(TypedDict):
     # Whether an operator has kept its random numbers, and whether a fused one has run without its dropout.
     keepsRandom: bool
     skipsDropout: bool
+    # Whether a package that the script uses has other code than the job's, which the user has not accepted.
+    hasOtherCode: bool
     phases: int
 
 

@@ -659,6 +659,8 @@ export interface Probe {
   /** Whether an operator has kept its random numbers, and whether a fused one has run without its dropout. */
   keepsRandom: boolean
   skipsDropout: boolean
+  /** Whether a package that the script uses has other code than the job's, which the user has not accepted. */
+  hasOtherCode: boolean
   phases: number
 }
 

@@ -12,6 +12,7 @@ import {
   archiveOfFolder,
   checkScriptTravels,
   commitOf,
+  type Detail,
   describeLeftBehind,
   type Entry,
   unreadable as forbidden,
@@ -143,22 +144,26 @@ export async function packScript(
   const archive = archiveOfFolder(project, entries, await commitOf(project))
   const packed = files(Buffer.from(JSON.stringify(code)), await buffer(archive).catch(forbidden))
   if (!options?.describesUnsent || unsent.length === 0) return packed
-  return [...packed, await packLeftBehind(project, unsent)]
+  return [...packed, await packLeftBehind(project, unsent, { withNames: true, isCompared: !options.hasOriginal })]
 }
 
 /** Returns the input of a job that describes the entries of its project that do not travel. */
-export async function packLeftBehind(project: string, unsent: readonly Entry[]): Promise<{ name: string; content: Uint8Array }> {
-  const left = { version: SOURCE_VERSION, paths: await describeLeftBehind(project, unsent) }
+export async function packLeftBehind(
+  project: string,
+  unsent: readonly Entry[],
+  options: Detail = {}
+): Promise<{ name: string; content: Uint8Array }> {
+  const left = { version: SOURCE_VERSION, isCompared: options.isCompared, paths: await describeLeftBehind(project, unsent, options) }
   return { name: LEFT_BEHIND_FILE, content: Buffer.from(JSON.stringify(left)) }
 }
 
-/** Returns what the project of a script has left behind, if its job has that input. */
+/** Returns what the project of a script has left behind, if its machines compare their copies with that. */
 export async function readLeftBehind(folder: string): Promise<LeftBehind | undefined> {
   const path = join(folder, LEFT_BEHIND_FILE)
   if (!existsSync(path)) return undefined
-  const { version, paths } = JSON.parse(await readFile(path, 'utf8'))
+  const { version, isCompared = true, paths } = JSON.parse(await readFile(path, 'utf8'))
   checkFormatVersion(path, version, SOURCE_VERSION)
-  return paths
+  return isCompared ? paths : undefined
 }
 
 /** Returns the paths of the files that {@link packSource} reads for `FILE.py:FUNCTION`. */

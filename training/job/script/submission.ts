@@ -36,7 +36,7 @@ export async function packUncheckedScript(
   { signal, startsHere, hasUpload }: Pick<Submission, 'signal' | 'startsHere' | 'hasUpload'> = {}
 ): Promise<string[]> {
   const hasOriginal = startsHere && !hasUpload
-  const files = await packScript(model, project, { shared: share, hasOriginal, describesUnsent: startsHere === false && !hasUpload })
+  const files = await packScript(model, project, { shared: share, hasOriginal, describesUnsent: startsHere !== undefined && !hasUpload })
   // A resumed run has its code packed already.
   if (parseModuleName(model) !== undefined && !runsModule(model)) {
     const { stdout } = await promisify(execFile)(python, ['-I', '-S', '-W', 'ignore', '-c', SYNTAX_CHECK, model], { signal })

@@ -64,6 +64,8 @@ const MAX_HANDED_OVER_BYTES = 64e6
 interface Start {
   role: OutsideRole
   submittedMs: number
+  /** Whether another machine has the user's files and packages. */
+  isAway: boolean
 }
 
 export interface ScriptFilesInit extends ScriptFolderInit {
@@ -152,7 +154,7 @@ export class ScriptFiles implements ScriptFolders {
         await this.#saves(() => {})
         if (call.action !== 'start') return undefined
         this.#folder.scriptStarts()
-        return { role: await this.#folder.roleOutside(), submittedMs: this.#init.record.submitted }
+        return { role: await this.#folder.roleOutside(), submittedMs: this.#init.record.submitted, isAway: this.#folder.isAway }
       case 'check':
       case 'checkFailure':
         return await this.#folder.check(call, call.action === 'checkFailure')
@@ -423,6 +425,7 @@ export class ScriptFiles implements ScriptFolders {
       const cause = `the job has lost its state before its first checkpoint, and cannot start again on ${node.peer}`
       return { refusal: `${cause}, because ${named(other)} is not as the script first found it; restore that, and submit the job again` }
     }
+    this.#folder.noteGone()
     const earlier = this.#status?.checkpoints ?? []
     this.#checkpoints = hasReturned ? [...earlier.filter(step => step < call.step), call.step] : earlier
     this.#counts = true

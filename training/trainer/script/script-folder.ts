@@ -87,6 +87,11 @@ export class ScriptFolder {
     return folder
   }
 
+  get isAway(): boolean {
+    const { record, node } = this.#init
+    return ![undefined, node.peer].includes(originalNodeOf(record))
+  }
+
   /** Whether the script of another trainer is starting in this folder, so that the files in it may be wrong. */
   async isDisturbed(): Promise<boolean> {
     const { journal } = this.working
@@ -195,6 +200,13 @@ export class ScriptFolder {
     const wasRead = (path: string): boolean => (this.working.journal.opened.get(join(cwd, path)) ?? 0) >= this.#startedAt
     const stale = (this.#found.files ? changed : []).flatMap(path => /^project\/(.+)$/s.exec(path)?.[1] ?? []).filter(wasRead)
     return [...new Set([...missing.map(({ path }) => path), ...stale])]
+  }
+
+  /** Tells a new main trainer's script which of the user's files it need not miss. */
+  noteGone(): void {
+    const { journal, snapshot } = this.working
+    const files = this.isAway ? Array.from(snapshot.below('deleted').keys(), path => join(this.project.cwd, path)) : []
+    for (const file of files) if (!journal.gone.has(file)) journal.add('gone', file)
   }
 
   /** Sends the earlier results that the original has read since its start with the next snapshot. A later main trainer may need them. */

@@ -97,6 +97,7 @@ class Probes:
             generators=variables.drawn,
             keepsRandom=check.noise.keeps_random,
             skipsDropout=check.noise.skips_dropout,
+            hasOtherCode=self._trainer.has_other_code(),
             phases=step.samples.layout.phases,
         )
         self._is_compared = True

@@ -22,11 +22,13 @@ from typing import Any
 import torch
 
 from ...differences import report_difference
+from ...errors import IneligibleNodeError
 from ..evaluation import Evaluators, gather
-from .imports import Fingerprints, Imports, describe_differences
+from .imports import Fingerprints, Imports, as_released, computing_code, describe_differences
 
 # A finding has at most 60,000 characters.
 _MAX_FINDING_CHARACTERS = 55_000
+_REMEDY = "run mesh allow requirements on that node and pass --requirements auto, or pass --accept-differences"
 
 
 class CodeCheck:
@@ -48,11 +50,27 @@ class CodeCheck:
         self._reported = ""
         self._has_warned = False
 
-    def begin(self) -> None:
-        """The other trainers wait for the original before they call this, so its code becomes the job's."""
+    def begin(self, submitted: dict[str, str], is_compared: bool) -> None:
+        """The other trainers wait for the original before they call this, so its code becomes the job's.
+
+        Args:
+            submitted: The versions of the user's packages, if this is another machine.
+            is_compared: Whether the job compares the gradients of its trainers with those of the first one.
+
+        Raises:
+            IneligibleNodeError: The script computes with other versions, and no comparison would show what they change.
+        """
         if self._first is None:
-            self._learn_first(_within_finding(self.imports.fingerprints()))
+            own = self.imports.fingerprints()
+            wanted = as_released(own, submitted)
+            other = describe_differences(own, wanted) and describe_differences(computing_code(own), wanted)
+            if other and (not is_compared or self._agree("code", None) is None):
+                raise IneligibleNodeError(f"{other}, and no trainer with your packages can check this one's results; {_REMEDY}")
+            self._learn_first(_within_finding(own))
         self._compare()
+
+    def may_change_results(self) -> bool:
+        return bool(self._reported and describe_differences(computing_code(self.imports.fingerprints()), self._reference))
 
     def explain(self, error: BaseException, may_ask: bool) -> None:
         """Reports the differences before the script's error is reported, because they may be its cause."""

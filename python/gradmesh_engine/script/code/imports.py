@@ -38,6 +38,12 @@ _IGNORED_PREFIXES = ("__", "_sysconfigdata", "_editable_impl")
 # The part of a version after a plus sign names the build, such as that for CUDA.
 _METADATA = re.compile(r"(.+?)-(\d[^-+]*)([-+].*)?\.(dist|egg)-info")
 _MAX_NAMED = 4
+# These packages only show or record results, or their releases differ in rounding and random numbers, as those of PyTorch do.
+_HARMLESS = {
+    *("torch", "torchvision", "torchaudio", "numpy", "scipy", "pandas", "PIL", "safetensors", "huggingface_hub", "typing_extensions"),
+    *("tqdm", "rich", "loguru", "tabulate", "termcolor", "colorama", "matplotlib", "seaborn", "plotly", "psutil", "requests"),
+    *("wandb", "tensorboard", "tensorboardX", "mlflow", "click", "typer", "fire", "yaml", "dotenv", "packaging"),
+}
 
 
 class Imports:
@@ -95,6 +101,19 @@ def describe_differences(own: Fingerprints, reference: Fingerprints) -> str:
     return ", ".join(listed[:_MAX_NAMED]) + (f", and {len(listed) - _MAX_NAMED} more differ" if len(listed) > _MAX_NAMED else "")
 
 
+def computing_code(own: Fingerprints) -> Fingerprints:
+    """Returns the part of some fingerprints on which the script's results may depend: what the user's code imports to compute them."""
+    modules = [module for module in list(sys.modules.values()) if isinstance(file := _file_of(module), str) and is_user_file(file)]
+    used = _packages_of_script().union(*map(_packages_of, modules)) - _HARMLESS
+    return {name: fingerprint for name, fingerprint in own.items() if name.partition(".")[0] in used}
+
+
+def as_released(own: Fingerprints, versions: dict[str, str]) -> Fingerprints:
+    """Returns the fingerprints that the releases among `own` have on a machine with these `versions` of distributions."""
+    packages = {name: fingerprint.split()[0] for name, fingerprint in own.items() if _is_release(fingerprint)}
+    return {name: f"{package} {versions[package].partition('+')[0]}" for name, package in packages.items() if package in versions}
+
+
 def _differs(own: str, reference: str) -> bool:
     """The hashes of two wheels count only if they have one tag. Others are builds for different platforms."""
     if _without_wheel(own) != _without_wheel(reference):
@@ -120,9 +139,13 @@ def _describe(name: str, own: str, reference: str) -> str:
 
 
 def _packages_of_script() -> set[str]:
-    values = list(vars(sys.modules["__main__"]).values())
-    modules = [value.__name__ for value in values if issubclass(type(value), ModuleType)]
-    origins = [value.__module__ for value in values if issubclass(type(value), type | FunctionType)]
+    return _packages_of(sys.modules["__main__"])
+
+
+def _packages_of(module: ModuleType) -> set[str]:
+    values = list(object.__getattribute__(module, "__dict__").values())
+    modules = [object.__getattribute__(value, "__dict__").get("__name__") for value in values if issubclass(type(value), ModuleType)]
+    origins = [getattr(value, "__module__", None) for value in values if issubclass(type(value), type | FunctionType)]
     return {str(name).partition(".")[0] for name in modules + origins}
 
 

@@ -1,6 +1,7 @@
 """Keeps a script's files in step with those of the job's main trainer. training/trainer/script/files.ts is the other side."""
 
 import contextlib
+import json
 import os
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,10 @@ class ScriptFiles:
 
     def check_start(self, has_failed: bool = False) -> None:
         """Starts the script again if it has lacked files on its way to its epochs, or has failed there because of the job's."""
+
+    def submitted_releases(self) -> dict[str, str]:
+        """Returns the versions of the packages on the user's machine, unless this is that machine or the job has chosen its own."""
+        return {}
 
     def skip_stage(self, number: int) -> None:
         """Gives the script the files of a stage that the job has finished."""
@@ -80,6 +85,10 @@ class WatchedFiles(ScriptFiles):
         self._leads = self._led = False
         self._is_split = settings.part is not None
         start = self._call("start") or {"role": "trial", "submittedMs": 0}
+        self._is_away = start.get("isAway", False)
+        self._left_behind = self._writes.earlier.left_behind
+        if self._is_away:
+            self._left_behind.follow()
         self._writes.install()
         self._overlay = self._writes.make_overlay(start["submittedMs"] / 1000, is_trial=start["role"] == "trial")
         if start["role"] != "owner":
@@ -92,6 +101,7 @@ class WatchedFiles(ScriptFiles):
         if self._is_refused or not self._requests.is_untouched or (self._is_checked and not has_failed):
             return
         self._is_checked = True
+        self._left_behind.report_needs()
         reason = self._call("checkFailure" if has_failed else "check")
         if isinstance(reason, dict):
             # The error is no failure of the script, which a second start could cure.
@@ -103,6 +113,13 @@ class WatchedFiles(ScriptFiles):
             logger.info(f"restarting the script, because {reason}")
             self._requests.start_again()
         self._writes.earlier.end_start()
+
+    def submitted_releases(self) -> dict[str, str]:
+        inputs = Path(self._writes.journal.job_folder, "model")
+        if not self._is_away or (inputs / "requirements.safetensors").exists() or not (inputs / "packages.json").exists():
+            return {}
+        listed = json.loads((inputs / "packages.json").read_bytes())
+        return {name: version for name, version in listed["values"].items() if name not in listed.get("ofProject", ())}
 
     def skip_stage(self, number: int) -> None:
         self.check_start()
@@ -123,6 +140,7 @@ class WatchedFiles(ScriptFiles):
             self._own_outside(is_first=self._stage == 1)
 
     def before_code(self, step: int, is_main: bool, ends_stage: bool) -> None:
+        self._left_behind.counts = is_main
         if self._is_replaying and ends_stage and not self._has_reached_steps:
             # A run that is resumed after its last step has no loop over steps, so its start-up ends here.
             self.reach_steps(step, is_first=is_main)
@@ -143,6 +161,8 @@ class WatchedFiles(ScriptFiles):
         if leads and not self._leads:
             if reply := self._call("lead", step):
                 raise UsageError(reply["refusal"])
+            if self._is_away:
+                self._left_behind.follow(is_main=True)
             self._own_outside()
             self._writes.forget()
             self._unsaved = set()

@@ -132,7 +132,7 @@ class MeshTrainer(Trainer):
 
     def begin(self, limits: Limits) -> None:
         self._files.check_start()
-        self.code.begin()
+        self.code.begin(self._files.submitted_releases() if differences.stops else {}, is_compared=not self._settings.is_split)
         self._limits = limits
         submitted = self._settings.found.get("data", {}).get("script")
         if submitted is not None and limits != Limits(submitted["epochs"], submitted["maxSteps"]):
@@ -408,6 +408,9 @@ class MeshTrainer(Trainer):
     def replica_index(self) -> int:
         update = self._pending_update()
         return 0 if update is None else update.rank
+
+    def has_other_code(self) -> bool:
+        return differences.stops and self.code.may_change_results()
 
     def with_same_code(self, evaluators: Evaluators | None) -> Evaluators | None:
         update = self._pending_update()

@@ -145,6 +145,10 @@ class Trainer(ABC):
         """Returns the place of this trainer's replica among those of `replicas`, between two steps."""
         return 0
 
+    def has_other_code(self) -> bool:
+        """Whether the code of a package may make this trainer's results differ from the others'."""
+        return False
+
     def with_same_code(self, evaluators: Evaluators | None) -> Evaluators | None:
         """Runs before a validation, and leaves out the trainers whose code differs from the main one's."""
         return evaluators

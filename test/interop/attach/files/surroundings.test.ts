@@ -1,6 +1,7 @@
 // What a script finds around it on two hosts, in a second run and after --resume.
+import { existsSync } from 'node:fs'
 import t from 'tap'
-import { Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
+import { HOME, Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
 import { findPython } from '../../support/programs.ts'
 
 const { path: python, skip: lacksPython } = findPython('torch', 'pip', 'setuptools')
@@ -136,7 +137,7 @@ if "replaces" in sys.argv:
   const beside = await train('--trainers 2 -- labels')
   t.match(beside, { code: /[12]/, text: /uses data\/labels.txt, .* pass --share data\/labels.txt/ })
   const without = await train('--exclude a -- labels settings list outside')
-  t.match(without, { code: /[12]/, text: /pass --share local.json --share data\/labels.txt --share saved,/ })
+  t.match(without, { code: /[12]/, text: /pass --share local.json --share data\/labels.txt --share saved\/last.pt,/ })
   b!.write({ 'project/data/labels.txt': '0 1 1' })
   t.match(await train('--exclude a --share local.json --share saved -- labels settings list'), { code: 0, text: /^has settings$/m })
   t.match(
@@ -146,4 +147,58 @@ if "replaces" in sys.argv:
   )
   t.match(await train('--exclude a -- loads'), { code: /[12]/, text: /uses saved\/last.pt, .* pass --share saved\/last.pt/ })
   t.match(await train('--exclude a -- replaces'), { code: 0 }, 'a script needs no file that it only replaces')
+})
+
+t.test('a job without the submitter clears and numbers its folders as plain Python does, or stops', { skip }, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  await startMesh([a!, b!], ['--python'])
+  const top = `import glob, os, shutil, sqlite3, sys
+if "clears" in sys.argv:
+    if os.path.exists("plots"):
+        shutil.rmtree("plots")
+    if not os.path.exists("saved"):
+        os.makedirs("saved")
+    os.makedirs(f"saved/try{len(glob.glob('saved/try*'))}/new")
+`
+  const end = `if "counts" in sys.argv:
+    try:
+        with sqlite3.connect("study.db") as database:
+            database.execute("insert into trials values (2)")
+            print("trials", database.execute("select count(*) from trials").fetchone()[0])
+    except Exception:
+        pass
+if "labtools" in sys.argv:
+    print("factor", labtools.FACTOR)
+`
+  const imports = 'import tqdm\nif "labtools" in sys.argv:\n    import labtools\n'
+  a!.write({
+    'project/.gitignore': 'plots\nsaved\n*.db\n',
+    'project/plots/deep/old.png': 'old',
+    'project/saved/try0/last.pt': 'weights',
+    'project/train.py': top + imports + SCRIPT.split('os.makedirs')[0] + end
+  })
+  const create = 'import sqlite3; sqlite3.connect("study.db").execute("create table trials as select 1")'
+  await a!.output([python, '-c', create], { cwd: 'project' })
+  for (const [index, host] of [a!, b!].entries()) {
+    const site = (await host.output([python, '-c', 'import site; print(site.USER_SITE, end="")'])).slice(HOME.length + 1)
+    for (const name of ['labtools', 'tqdm'])
+      host.write({ [`${site}/${name}.py`]: `FACTOR = ${index}`, [`${site}/${name}-${index + 1}.0.dist-info/RECORD`]: `${name}.py,,\n` })
+  }
+  const train = (flags: string) => a!.run(`mesh train train.py --threads 1 --exclude a ${flags}`, { cwd: 'project' })
+
+  t.match(await train('--out runs/first -- clears'), { code: 0 }, 'and another version of a progress bar does not matter')
+  t.same(
+    ['plots', 'runs/first/replaced-files/plots/deep/old.png', 'saved/try0/last.pt', 'saved/try0/new', 'saved/try1/new'].map(path =>
+      existsSync(a!.path(`project/${path}`))
+    ),
+    [false, true, true, false, true]
+  )
+  t.match(await train('-- counts'), { code: /[12]/, text: /uses study.db, .* pass --share study.db/ }, 'though the script hides the error')
+  t.match(await train('--share study.db -- counts'), { code: 0, text: /^trials 2$/m })
+  t.match(await train('-- labtools'), {
+    code: /[12]/,
+    text: /labtools is 2.0 instead of 1.0, .* --requirements auto, or pass --accept-diff/
+  })
+  t.match(await train('--accept-differences -- labtools'), { code: 0, text: /^factor 1$/m })
 })

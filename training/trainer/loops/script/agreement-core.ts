@@ -1,4 +1,4 @@
-// Judges whether two trainers have computed the same from the same samples. A false alarm is worse than a miss, so a doubt only warns.
+// Judges whether two trainers have computed the same from the same samples. A doubt only warns, unless the trainer's code differs.
 import { z } from 'zod'
 
 /** Python sends a value that is not finite as a string. */
@@ -17,6 +17,8 @@ export const probeSchema = z.object({
   generators: z.array(z.string()),
   keepsRandom: z.boolean(),
   skipsDropout: z.boolean(),
+  // The trainers of 0.9.0 do not say.
+  hasOtherCode: z.boolean().optional(),
   phases: z.int().positive()
 })
 export type Probe = z.infer<typeof probeSchema>
@@ -57,14 +59,16 @@ export function judge(own: Probe, reference: Probe): Verdict {
   const amount = Number.isFinite(distance) ? ` by ${Number((100 * distance).toPrecision(2))} %` : ''
   const difference = `its gradient of the same ${own.samples === 1 ? 'sample' : `${own.samples} samples`} differs${amount}`
   const unsure = (doubt: string): Verdict => ({ kind: 'unsure', difference, doubt })
+  // Noise would hide what the other code changes.
+  const noisy = (doubt: string): Verdict => (own.hasOtherCode ? { kind: 'differs', difference } : unsure(doubt))
   const noise = noiseIn(own, reference)
-  if (noise !== undefined) return unsure(noise)
+  if (noise !== undefined) return noisy(noise)
   if (!Number.isFinite(distance)) return unsure('only one of the losses is finite')
   if (rounded === undefined) return { kind: 'repeat', roundingBits }
 
   const hasOtherLoss = relativeDistance([first.loss], [repeated.loss]) > REPEATED_LOSS_TOLERANCE
   if (hasOtherLoss || distanceOf(first, repeated) > tolerance)
-    return unsure('the loss is random, or depends on something that earlier batches have changed')
+    return noisy('the loss is random, or depends on something that earlier batches have changed')
   // Near a minimum, or at the edge of a discrete choice, rounding changes a gradient by much more than its own size.
   const rounding = Math.max(tolerance, 2 * distanceOf(first, rounded))
   if (distance <= rounding) return { kind: 'agrees' }

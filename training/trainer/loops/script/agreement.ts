@@ -7,8 +7,8 @@
 // 4. A rank whose gradient differs computes three more passes. Two run without restoring its variables in between, which shows a loss that
 //    is random or remembers. The third flips the last significant bit of each weight, which shows how much rounding can explain.
 //
-// A term of the loss may be 0 at first. If the trainers start with different numbers in their variables or in their loss, a job with
-// allreduce therefore compares them again after 1, 4, 16 and so on steps, and before the last one.
+// A term of the loss may be 0 at first. If the trainers start with different numbers in their variables or in their loss, or with other
+// code, a job with allreduce therefore compares them again after 1, 4, 16 and so on steps, and before the last one.
 import { z } from 'zod'
 import { MalformedError } from '../../../../common/index.ts'
 import { check, referenceOrder } from '../../../../jobs/records.ts'
@@ -151,7 +151,7 @@ export class Agreement implements TrainerComparison {
     const history = this.#history
     if (this.#hasNews) {
       if (this.#isStart) history.variables = otherVariables(own, reference)
-      history.hasOtherNumbers ||= hasOtherConstants(own, reference) || (history.variables ?? []).length > 0
+      history.hasOtherNumbers ||= own.hasOtherCode || hasOtherConstants(own, reference) || (history.variables ?? []).length > 0
       this.#phases = own.phases
     }
     let verdict = judge(own, reference)

@@ -39,6 +39,12 @@ t.test('noise that cannot be made equal only gives a warning', async t => {
   t.equal(kindOf([2, 2, 2], { keepsRandom: true }), 'differs', 'equal machines draw equal numbers')
 })
 
+t.test('noise does not excuse the gradient of a trainer with other code', async t => {
+  t.same([kindOf([2], { batch: 8, hasOtherCode: true }), kindOf([1], { batch: 8, hasOtherCode: true })], ['differs', 'agrees'])
+  t.equal(kindOf([2, 2.00002, 2], { hasOtherCode: true }), 'differs')
+  t.equal(kindOf([2, 2, 1.8], { hasOtherCode: true }), 'unsure', 'rounding still does')
+})
+
 t.test('the losses stand in for gradients that have overflowed', async t => {
   const overflowed = (loss: number | string) => probeSchema.parse({ ...reference, passes: [{ loss, gradient: ['Infinity', 'nan'] }] })
   t.same(
