@@ -102,11 +102,12 @@ export function compare(script: Script, evidence: Evidence): Finding[] {
   return findings
 }
 
-/** A job may stop for an ignored file of the user's that the script needs on another machine, if its error names that and the remedy. */
+/** A job may stop for an ignored file or a large result that the script needs on another machine, if its error names that and the remedy. */
 export function stopOf({ folder, isIgnored }: Script, before: Tree, log: string): Finding | undefined {
   const [, names = ''] = /^error: .*the script uses (.*), which has not travelled.* pass --share /m.exec(log) ?? []
   const path = names.split(/,? /).find(path => `${path}/`.startsWith(`${folder}/`) && before.has(path))
-  return isIgnored && path !== undefined ? { verdict: 'stopped', text: `the job has asked for ${path}` } : undefined
+  const hasStayed = isIgnored || log.includes('earlier results follow only if')
+  return hasStayed && path !== undefined ? { verdict: 'stopped', text: `the job has asked for ${path}` } : undefined
 }
 
 /** An earlier file of the project must be in `replaced-files`, unless it has only grown or got another name. No warning excuses its loss. */

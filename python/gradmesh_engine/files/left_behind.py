@@ -88,7 +88,7 @@ class LeftBehind:
     def examine(self, path: str, is_read: bool) -> bool:
         """Gets a missing path, which the script opens to read it or else examines. Returns whether it exists now."""
         wanted = self._wanted(path)
-        if "bytes" in wanted and self._needs is None and (is_read or _question_of_user()):
+        if "bytes" in wanted and self._needs is None and (is_read or _question_of_user() or _rotates_by_size()):
             _stop(path)
         if not (self.is_followed and wanted.get("names") and (frame := _question_of_user())):
             return False
@@ -248,7 +248,7 @@ def _is_listing_of_script() -> bool:
 
 def _rotates_by_size() -> bool:
     handler = getattr(sys.modules.get("logging.handlers"), "BaseRotatingHandler", ())
-    frames = (frame for frame in _frames_to_user() if frame.f_code.co_name == "_open")
+    frames = (frame for frame in _frames_to_user() if frame.f_code.co_name in ("_open", "doRollover"))
     return any(isinstance(frame.f_locals.get("self"), handler) for frame in frames)
 
 

@@ -1,0 +1,71 @@
+"""A main trainer on another machine deletes the user's files that have not travelled, sees their series, or stops where it needs one."""
+
+import base64
+import hashlib
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import gradmesh_engine
+
+FILES = ["out/train.log", "out/train.log.1", "out/study.db", "out/checkpoint-1/weights.bin", "out/gone.txt"]
+FOLDERS = {"": ["out"], "out": [Path(path).parts[1] for path in FILES], "out/checkpoint-1": ["weights.bin"]}
+START = """import glob, logging.handlers, os, pathlib, shutil, sqlite3
+from gradmesh_engine.files.writes import Writes
+writes = Writes("../../journal", ["."], [])
+writes.install()
+writes.earlier.end_start()
+writes.earlier.left_behind.follow(is_main=True)
+"""
+NEEDS = {
+    "sqlite3.connect('out/study.db')": "out/study.db",
+    "list(pathlib.Path('out').glob('*.db'))": "out/study.db",
+    "os.rename('out/study.db', 'out/old.db')": "out/study.db",
+    "open('out/train.log', 'a').close()\nopen('out/train.log')": "out/train.log",
+    "logging.handlers.RotatingFileHandler('out/train.log', maxBytes=9)": "out/train.log",
+    "open('out/train.log', 'w')\nlogging.handlers.RotatingFileHandler('out/train.log', backupCount=2).doRollover()": "out/train.log.1",
+    "os.path.isdir('out/checkpoint-1')": "out/checkpoint-1",
+    "glob.glob('out/checkpoint-*/*')": "out/checkpoint-1/weights.bin",
+}
+HARMLESS = [
+    "open('out/train.log', 'a').close()",
+    "open('out/study.db', 'w').close()\nos.remove('out/study.db')\nassert not os.path.exists('out/study.db')",
+    "assert glob.glob('out/*.png') + glob.glob('out/*.txt') == []",
+    "if not os.path.exists('out/checkpoint-1'):\n    os.makedirs('out/checkpoint-1')",
+]
+
+
+def run(folder, code):
+    """Returns the script's last error, and the paths that the job will delete in the user's project."""
+    folder = folder.resolve()
+    project, journal = folder / "work/root/project", folder / "work/journal"
+    for made in (project / "out", folder / "model"):
+        made.mkdir(parents=True)
+    described = {path: {"bytes": 5} for path in FILES}
+    described |= {path: {"entries": len(names), "names": names, "modified": 0} for path, names in FOLDERS.items()}
+    paths = {base64.urlsafe_b64encode(hashlib.sha256(path.encode()).digest())[:12].decode(): own for path, own in described.items()}
+    (folder / "model/left-behind.json").write_text(json.dumps({"isCompared": False, "paths": paths}))
+    journal.write_text(f"gone 0 {project}/out/gone.txt\0")
+    (project / "train.py").write_text(START + code)
+    variables = {"PYTHONPATH": str(Path(gradmesh_engine.__file__).parents[1])}
+    ended = subprocess.run([sys.executable, "train.py"], cwd=project, env=variables, capture_output=True, text=True, check=False)
+    records = [record.split(" ", 2) for record in journal.read_text().split("\0")[:-1]]
+    return ended.stderr, {path.removeprefix(f"{project}/") for kind, _, path in records if kind == "discarded"}
+
+
+@pytest.mark.parametrize("code", NEEDS)
+def test_a_script_that_needs_such_a_file_stops(tmp_path, code):
+    assert f"pass --share {NEEDS[code]}," in run(tmp_path, code)[0]
+
+
+@pytest.mark.parametrize("code", HARMLESS)
+def test_a_script_whose_result_is_the_same_without_them_goes_on(tmp_path, code):
+    assert run(tmp_path, code) == ("", set())
+
+
+def test_a_script_finds_and_removes_an_old_checkpoint(tmp_path):
+    code = "for old in glob.glob('out/checkpoint-*'):\n    shutil.rmtree(old)\nassert glob.glob('out/checkpoint-*') == []"
+    assert run(tmp_path, code) == ("", {"out/checkpoint-1", "out/checkpoint-1/weights.bin"})
