@@ -229,7 +229,9 @@ export interface ScriptFolders {
   /** Tells a joining trainer of the large files that it may have missed, so that its `update` need not wait for them. */
   repeatAnnouncements?(trainer: string): void
   /** Gives the other trainers what the script has written. Without `waits`, large files follow in the background. */
-  save(options?: { waits?: boolean; step?: number }): Promise<void>
+  save(options?: { waits?: boolean; step?: number; beforeSumOf?: number }): Promise<void>
+  /** Is told of each sum over the trainers for which the script waits. */
+  noteSum?(sum: Promise<unknown>): void
   /** Like `save` between two steps, but it waits for no other node. */
   saveAtOnce?(options?: { onlyIfWritten?: boolean }): Promise<void>
   /** Tells the other trainers of files that the script has written, and that no snapshot has yet. */

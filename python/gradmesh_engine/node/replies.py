@@ -395,6 +395,8 @@ class SaveFiles(TypedDict):
     waits: NotRequired[bool]
     # It is set if the script has finished the code of this step.
     step: NotRequired[int]
+    # It is set if the script is about to sum a value over the trainers in its code after this step.
+    beforeSumOf: NotRequired[int]
 
 
 FilesAction = Literal["start", "nextStage", "check", "checkFailure", "publish", "follow", "lead", "yield", "outside"]

@@ -127,9 +127,13 @@ export class PythonProcess {
       send: (message: Message) => void this.#socket.write(encodeFrame(message)),
       listen: (receive: (message: Message) => void) => void this.#socket.on('data', chunk => this.#readFrames(chunk, receive))
     }
+    const noted = (sum: Promise<Uint8Array>): Promise<Uint8Array> => {
+      folders?.noteSum?.(sum)
+      return sum
+    }
     this.#peer = new Peer<PythonSide, StepSide>(port, {
       calls: {
-        allreduce: ({ data }) => this.#allreduce(data, this.#step.allreduce),
+        allreduce: ({ data }) => noted(this.#allreduce(data, this.#step.allreduce)),
         allreduceJob: ({ data }) => this.#allreduce(data, this.#step.allreduceJob),
         send: ({ part, wait, data }) => this.#send(part, data, wait),
         receive: ({ part }) => this.#onLink(link => link.receive(part)),

@@ -820,6 +820,8 @@ export interface SaveFiles {
   waits?: boolean
   /** It is set if the script has finished the code of this step. */
   step?: number
+  /** It is set if the script is about to sum a value over the trainers in its code after this step. */
+  beforeSumOf?: number
 }
 
 export type FilesAction = 'start' | 'nextStage' | 'check' | 'checkFailure' | 'publish' | 'follow' | 'lead' | 'yield' | 'outside'

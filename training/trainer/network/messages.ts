@@ -53,6 +53,8 @@ const contentsSchema = z.object({
   isLarge: z.boolean(),
   /** The step after whose code the snapshot was taken, if all trainers take their steps together. */
   step: z.number().optional(),
+  /** The same for a snapshot from within that code, where the script was about to sum a value. */
+  beforeSumOf: z.number().optional(),
   /** The step of the last checkpoint before it. */
   checkpoint: z.number().optional()
 })

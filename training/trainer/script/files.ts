@@ -105,6 +105,8 @@ export class ScriptFiles implements ScriptFolders {
   #checkpoints: number[] = []
   /** The calls of `update` that wait for announcements to be handled. The script may be making one, so those must not wait for it. */
   #waitingCalls = 0
+  /** Whether the script waits for a sum over the trainers. */
+  #isSumming = false
   /** Whether this script has been the original's since the start of an asynchronous job. */
   #isFirstOriginal = false
   #mayBeUncopied = false
@@ -182,12 +184,12 @@ export class ScriptFiles implements ScriptFolders {
     if (this.#announced.some(({ contents }) => contents?.isLarge)) {
       // Fetching a small snapshot would also fetch the large ones after it.
       for (const message of this.#announced)
-        peers.send(trainer, { ...message, contents: { ...message.contents!, isLarge: true, step: undefined } })
+        peers.send(trainer, { ...message, contents: { ...message.contents!, isLarge: true, step: undefined, beforeSumOf: undefined } })
     } else if (id !== '') peers.send(trainer, { type: 'snapshot', id: this.#announced.at(-1)?.id ?? id, isApplied: false })
   }
 
   /** A failure is only a warning. */
-  save({ waits = false, step }: SaveFiles = {}): Promise<void> {
+  save({ waits = false, step, beforeSumOf }: SaveFiles = {}): Promise<void> {
     return this.#saves(async () => {
       if (!this.#counts || (!waits && (await this.#folder.isDisturbed()))) return
       // Each side of a cut has a main trainer in an asynchronous job, and no vote chooses between them.
@@ -198,7 +200,7 @@ export class ScriptFiles implements ScriptFolders {
         // A small snapshot builds on the large ones before it, and waiting for its copy would put those ahead of the gradients.
         this.#mayBeUncopied = !waits && archives.some(({ bytes }) => bytes > MAX_AWAITED_BYTES)
         if (!this.#mayBeUncopied) await this.#working.replicate().catch(this.#warnOfUnsaved)
-        await this.#announce(this.#announcement(waits ? undefined : difference, step))
+        await this.#announce(this.#announcement(waits ? undefined : difference, step, beforeSumOf))
       }
       if (step !== undefined && difference !== null) await this.#tellSaved(step, difference, [])
     })
@@ -227,6 +229,12 @@ export class ScriptFiles implements ScriptFolders {
       // The script does not report these paths again until it saves them itself.
       await this.#tellSaved(step, difference, unsaved)
     }).catch(this.#warnOfUnsaved)
+  }
+
+  noteSum(sum: Promise<unknown>): void {
+    this.#isSumming = true
+    const end = () => (this.#isSumming = false)
+    sum.then(end, end)
   }
 
   noteUnsaved(files: string[]): void {
@@ -487,10 +495,11 @@ export class ScriptFiles implements ScriptFolders {
   readonly #shown = (file: string): string =>
     file.replace(`${this.cwd}/`, '').replace(this.#folder.project.root, '').replace(this.outputDir, 'output')
 
-  #announcement(difference: Difference | null | undefined, step: number | undefined): SnapshotMessage {
+  #announcement(difference: Difference | null | undefined, step: number | undefined, beforeSumOf?: number): SnapshotMessage {
     const { id, archives } = this.#working.snapshot
     const isLarge = archives.at(-1)!.bytes > MAX_AWAITED_BYTES
-    const contents = difference && { ...difference, isLarge, checkpoint: this.#checkpoints.at(-1), ...(this.#isInLockstep && { step }) }
+    const moment = this.#isInLockstep && { step, beforeSumOf }
+    const contents = difference && { ...difference, isLarge, checkpoint: this.#checkpoints.at(-1), ...moment }
     return { type: 'snapshot', id, isApplied: false, ...(contents && { contents }) }
   }
 
@@ -503,12 +512,12 @@ export class ScriptFiles implements ScriptFolders {
   }
 
   /** Waits until this trainer's script has run the code of a step, in which it may write and delete the same files. Returns whether it is there. */
-  async #reach(step: number | undefined): Promise<boolean> {
+  async #reach(step: number | undefined, isThere = () => false): Promise<boolean> {
     const generation = this.#init.generation()
     if (step === undefined || generation === undefined || this.#folder.isShared) return false
     const end = performance.now() + SAME_STEP_TIMEOUT_MS
     const mayWait = () => this.#waitingCalls === 0 && !generation.signal.aborted && performance.now() < end
-    while (this.#init.step() === step - 1 && mayWait()) await sleep(SAME_STEP_POLL_MS)
+    while (this.#init.step() === step - 1 && !isThere() && mayWait()) await sleep(SAME_STEP_POLL_MS)
     return this.#init.step() === step
   }
 
@@ -525,6 +534,7 @@ export class ScriptFiles implements ScriptFolders {
   async #accept({ id, contents }: SnapshotMessage): Promise<void> {
     if (this.#folder.isBare) return
     if (contents !== undefined && (id <= this.#working.snapshot.id || id <= this.#expected)) return
+    await this.#reach(contents?.beforeSumOf, () => this.#isSumming)
     const isAtStep = await this.#reach(contents?.step)
     const isNext = contents !== undefined && (contents.after <= this.#working.snapshot.id || contents.after === this.#expected)
     if (!isNext || !(contents.isLarge || this.#isCopying) || (await this.#working.isReading(contents.changed))) {

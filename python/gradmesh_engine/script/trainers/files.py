@@ -52,7 +52,7 @@ class ScriptFiles:
     def before_code(self, step: int, is_main: bool, ends_stage: bool) -> None:
         """Prepares the files for the code that a request lets the script run."""
 
-    def before_collective(self) -> None:
+    def before_collective(self, step: int) -> None:
         """Saves new files, because a script may use a sum over the trainers to wait for the main one's save."""
 
     def after_step(self, step: int) -> None:
@@ -174,9 +174,9 @@ class WatchedFiles(ScriptFiles):
         if ends_stage:
             self._leave_stage(is_main)
 
-    def before_collective(self) -> None:
+    def before_collective(self, step: int) -> None:
         if self._leads:
-            self._pace.within_step(lambda: self._ask_to_save(SaveFiles()))
+            self._pace.within_step(lambda: self._ask_to_save(SaveFiles(beforeSumOf=step)))
 
     def after_step(self, step: int) -> None:
         led, self._led = self._led, self._leads

@@ -402,7 +402,7 @@ class MeshTrainer(Trainer):
         if update is None:
             return None
         if update.ranks:
-            self._files.before_collective()
+            self._files.before_collective(self._state.position.step)
         return (self._channel.allreduce, update.ranks) if update.ranks else (None, 1)
 
     def replica_index(self) -> int:
