@@ -15,6 +15,11 @@ export function calledAs(env: NodeJS.ProcessEnv): string {
   return python === undefined ? 'npx mesh' : `${quote(python)} -m gradmesh`
 }
 
+/** Completes a command that joins a mesh. The program hides its own `--invite`, but npx would keep that in the list of processes. */
+export function withInvite(command: string, invite: string): string {
+  return command.startsWith('npx ') ? `GRADMESH_INVITE=${invite} ${command}` : `${command} --invite ${invite}`
+}
+
 function isProgram(path: string): boolean {
   try {
     accessSync(path, constants.X_OK)

@@ -2,6 +2,7 @@ import type { Command } from 'commander'
 import { duration } from '../../common/options/index.ts'
 import { plain, table, time } from '../../common/text/index.ts'
 import type { InviteInfo } from '../../node/service-types.ts'
+import { withInvite } from '../called-as.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'
@@ -25,7 +26,7 @@ export function inviteCommand(context: Context): Command {
       // The invite has a line to itself so that a shell can capture it: mesh join --invite "$(mesh invite)".
       context.output.line(invite)
       const validity = `valid for ${once ? 'one node within ' : ''}${time(ttl)}`
-      if (context.stdout.isTTY) context.output.line(`${validity}; use it on another machine: ${context.mesh} join --invite …`)
+      if (context.stdout.isTTY) context.output.line(`${validity}; use it on another machine: ${withInvite(`${context.mesh} join`, '…')}`)
       const unreachable = isBehindWindows() ? wslWarning((await client.status()).members) : undefined
       if (unreachable !== undefined) context.output.warn(unreachable)
     })

@@ -8,6 +8,7 @@ import { dataRoots } from '../../library/commands.ts'
 import type { FabricChoice, NodeStatus, StartNodeOptions } from '../../node/service-types.ts'
 import { ownPython } from '../../training/names/pytorch.ts'
 import type { HttpServer } from '../../web/index.ts'
+import { withInvite } from '../called-as.ts'
 import { applyConfiguration } from '../configuration.ts'
 import type { Context, LocalNode } from '../context.ts'
 import { runningNodes } from '../control/discover.ts'
@@ -367,7 +368,7 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
     output.line(`trains on ${kind} ${plain(name)}${threads === undefined ? '' : ` with ${counted(threads, 'thread')}`}`)
   }
   if (flags.trustedNetwork !== undefined) output.line(`lets NCCL use ${plain(flags.trustedNetwork)}, without encryption`)
-  if (invite !== undefined) output.line(`join from elsewhere, within 24 hours: ${joinElsewhere(context, flags)} --invite ${invite}`)
+  if (invite !== undefined) output.line(`join from elsewhere, within 24 hours: ${withInvite(joinElsewhere(context, flags), invite)}`)
   else output.line(`${context.mesh} invite prints an invite for others`)
   const unreachable = invite !== undefined && isBehindWindows() ? wslWarning(status.members) : undefined
   if (unreachable !== undefined) output.warn(unreachable)

@@ -26,7 +26,7 @@ t.test('the first node creates a mesh, prints an invite and answers commands unt
     "this machine's node has created a mesh",
     'listens on TCP port 4001',
     'trains on cpu Processor',
-    'join from elsewhere, within 24 hours: npx mesh join --invite invite-86400000'
+    'join from elsewhere, within 24 hours: GRADMESH_INVITE=invite-86400000 npx mesh join'
   ])
   t.equal(statSync(socket).mode & 0o777, 0o600)
   t.equal(await world.mesh('jobs'), 0)
@@ -38,15 +38,15 @@ t.test('the first node creates a mesh, prints an invite and answers commands unt
 
 t.test('the command for other machines repeats --python', async t => {
   const cases = [
-    [['--python'], { GRADMESH_OWN_PYTHON: '/opt/venv/bin/python' }, 'mesh join --python'],
-    [['--python', 'my env/bin/python'], {}, "npx mesh join --python 'my env/bin/python'"]
+    [['--python'], { GRADMESH_OWN_PYTHON: '/opt/venv/bin/python' }, 'mesh join --python --invite invite-86400000'],
+    [['--python', 'my env/bin/python'], {}, "GRADMESH_INVITE=invite-86400000 npx mesh join --python 'my env/bin/python'"]
   ] as const
   for (const [flags, env, command] of cases) {
     const { world } = joining(t)
     Object.assign(world.env, env)
     const done = world.mesh('join', ...flags)
     await world.stdout.shows('join from elsewhere')
-    t.equal(world.stdout.lines.at(-1), `join from elsewhere, within 24 hours: ${command} --invite invite-86400000`)
+    t.equal(world.stdout.lines.at(-1), `join from elsewhere, within 24 hours: ${command}`)
     world.interrupt()
     await done
   }
@@ -127,7 +127,7 @@ t.test('a second node on the machine prints its name, and a node that joined pri
   await world.stderr.shows('another mesh')
   t.equal(world.stdout.lines[0], 'this node is called node-1, beside node on this machine')
   t.match(world.stdout.lines[1], /has joined the mesh/)
-  t.notMatch(world.stdout.text, /--invite/)
+  t.notMatch(world.stdout.text, /--invite|GRADMESH_INVITE/)
   t.equal(world.stdout.lines.at(-1), 'npx mesh invite prints an invite for others')
   t.equal(world.stderr.text, 'warning: another mesh is on this network\n')
   world.interrupt()

@@ -23,7 +23,7 @@ export async function script(python: string): Promise<void> {
   }
 
   const node = mesh('join', '--cpus', '2', '--python', python, '--fabric', 'rdma,stream', '--listen', '/ip4/127.0.0.1/tcp/0', '--no-mdns')
-  await node.prints('--invite')
+  await node.prints('join from elsewhere')
   const job = mesh('train', 'train.py', '--trainers', '2', '--wait')
   await job.prints('ready for the cut')
   check(output.includes('allreduce runs natively over RDMA'), 'the first steps are summed natively over RDMA')
