@@ -79,6 +79,7 @@ class EarlierResults:
         if path in self._folders:
             self._ask(path, lists=True)
             self._folders.discard(path)
+            self.left_behind.fill_series(path)
         if self.left_behind and path is not None:
             self.left_behind.before_listing(path)
 

@@ -53,6 +53,8 @@ class LeftBehind:
         self._journal = journal
         self._project = project
         self._described: dict[str, dict[str, Any]] = {}
+        # The same descriptions, which a follower of the original has too.
+        self._stored: dict[str, dict[str, Any]] = {}
         # What the script has missed at its start, and whether it could still make up for that. It is None afterwards.
         self._needs: dict[str, bool] | None = {}
         # The paths at which the user's files no longer matter, and the files that lack the user's part before their own.
@@ -73,6 +75,7 @@ class LeftBehind:
         if not self and os.path.exists(path):
             with open(path, "rb") as file:
                 stored = json.load(file)
+            self._stored = stored["paths"]
             self._described = stored["paths"] if is_main or stored.get("isCompared", True) else {}
 
     def report_needs(self) -> None:
@@ -110,6 +113,21 @@ class LeftBehind:
         if self._wanted(path)["entries"] == 0 and (matches is None or matches("/")) and _has_code(self._project + path):
             return
         self._need_entries(path, matches, shows_series=True)
+
+    def fill_series(self, folder: str) -> None:
+        """Shows a starting follower the user's numbered folders that precede the results which it has got.
+
+        A script that counts them would otherwise take the number of a result. The last one stays away, because a script may load that.
+        """
+        if self or not self.is_followed or self._needs is None or _DOWNLOADS.search(folder):
+            return
+        names = self._stored.get(_key_of(folder), {}).get("names", ())
+        series = {name: (match[1], int(match[2])) for name in names if (match := re.fullmatch(r"(.*?)(\d+)", name))}
+        present = [place for name, place in series.items() if os.path.isdir(os.path.join(self._project + folder, name))]
+        for name, (stem, number) in series.items():
+            path = os.path.join(folder, name)
+            if "entries" in self._stored.get(_key_of(path), {}) and any(stem == other and number < later for other, later in present):
+                self._show(path)
 
     def before_program(self, words: list[str], paths: list[str]) -> None:
         """Gets a command of the user's code, and the paths in the project that it names."""
@@ -163,8 +181,7 @@ class LeftBehind:
 
     def _wanted(self, path: str) -> dict[str, Any]:
         """Returns the description of a path, which is empty if the user has nothing there that matters."""
-        key = base64.urlsafe_b64encode(hashlib.sha256(os.fsencode(path)).digest())[:12].decode()
-        wanted = self._described.get(key, {})
+        wanted = self._described.get(_key_of(path), {})
         while wanted and path:
             if path in self._replaced:
                 return {}
@@ -212,6 +229,10 @@ class LeftBehind:
         """What the script has removed since would be gone on the user's machine too."""
         paths = [path] if _DOWNLOADS.search(path) else [own for own, _ in self._below(path) if "/." not in own[len(path) :]]
         return all(os.path.lexists(self._project + own) for own in paths)
+
+
+def _key_of(path: str) -> str:
+    return base64.urlsafe_b64encode(hashlib.sha256(os.fsencode(path)).digest())[:12].decode()
 
 
 def _stop(path: str) -> None:
