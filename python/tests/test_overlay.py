@@ -44,6 +44,8 @@ CHANGES = {
     "archive": "with tarfile.open(out / 'model.pt', 'w') as archive: archive.addfile(tarfile.TarInfo('a'))",
     "native": "import torch; torch.save(7, out / 'model.pt'); print(torch.load(out / 'model.pt'))",
     "descriptors": "file = tempfile.TemporaryFile(); open(f'/proc/self/fd/{file.fileno()}', 'r+b'); open('/dev/stdout', 'a')",
+    "program that clears": "subprocess.run(['rm', '-rf', out]); out.mkdir(); (out / 'a').write_text('a')",
+    "shell that removes": "os.system(f'rm {out}/*.pt && rm -r {out}/epoch/deep')",
     "errors": """
 for call in (out.mkdir, out.rmdir, (out / "absent").unlink, (out / "absent/a").touch, lambda: open(out / "log.csv", "x")):
     try:
@@ -122,6 +124,86 @@ subprocess.check_call(["touch", out / "unpacked/a"])
 assert overlay.keep_prepared()
 """
     assert run(tmp_path, code, "follower")[1] == encoded(EARLIER) | {"unpacked/a": b"", "data": bytes(2**20)}
+
+
+PROGRAMS = [
+    "subprocess.run('echo 2 >> log.csv; cp log.csv copy.csv; mv model.pt epoch', shell=True, cwd=out)",
+    "subprocess.check_call(['cp', out / 'log.csv', out / 'epoch/new.csv'])",
+    "os.system(f'echo new > {out}/model.pt; cat {out}/epoch/*.pt >> {out}/log.csv')",
+    "print(subprocess.check_output(['cat', out / 'log.csv']))",
+]
+
+
+@pytest.mark.parametrize("code", PROGRAMS)
+def test_the_program_of_a_follower_changes_only_what_its_script_sees(tmp_path, code):
+    assert run(tmp_path, f"{code}\nshow()", "follower") == (run(tmp_path, f"{code}\nshow()", "plain")[0], encoded(EARLIER))
+
+
+def test_a_follower_sees_later_changes_to_what_its_program_has_only_read(tmp_path):
+    code = "subprocess.run(['true'], cwd=out); main('echo -n newer > model.pt'); print((out / 'model.pt').read_text())"
+    assert run(tmp_path, code, "follower")[0] == "newer\n"
+
+
+DATABASE = """
+def of_main(statement):
+    code = f"import sqlite3; c = sqlite3.connect({str(out / 'study.db')!r}); print(c.execute({statement!r}).fetchall()); c.commit()"
+    return subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, env={}).communicate()[0].strip()
+def rows():
+    return [row["who"] for row in database.execute("select who from steps")]
+for statement in ("pragma journal_mode = MODE", "create table steps (who)", "insert into steps values ('main')"):
+    of_main(statement)
+database = sqlite3.connect(out / "study.db")
+database.row_factory = sqlite3.Row
+database.create_function("own", 0, lambda: "own")
+database.execute("pragma foreign_keys = on")
+database.execute("create table if not exists steps (who)")
+cursor = database.cursor()
+overlay.settle()
+"""
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_a_follower_reads_the_real_database_changes_its_own_and_continues_the_real_one_as_the_main_trainer(tmp_path, mode):
+    code = """
+of_main("insert into steps values ('second')")
+print(rows())
+for row in database.execute("select who from steps"):
+    cursor.executemany("insert into steps values (own() || ?)", iter([(1,)]))
+database.commit()
+print(rows(), of_main("select who from steps"))
+of_main("insert into steps values ('third')")
+print(overlay.close(is_first=False))
+cursor.execute("insert into steps values (own())")
+database.commit()
+print(rows(), of_main("select count(*) from steps"), database.execute("pragma foreign_keys").fetchone()[0])
+"""
+    assert run(tmp_path, DATABASE.replace("MODE", mode) + code, "follower")[0].splitlines() == [
+        "['main', 'second']",
+        "['main', 'second', 'own1', 'own1'] [('main',), ('second',)]",
+        "[]",
+        "['main', 'second', 'third', 'own'] [(4,)] 1",
+    ]
+
+
+def test_rows_that_nobody_has_committed_are_named_as_lost(tmp_path):
+    code = "cursor.execute('insert into steps values (1)'); print(*map(os.path.basename, overlay.close(is_first=False)))"
+    assert run(tmp_path, DATABASE.replace("MODE", "delete") + code, "follower")[0] == "study.db\n"
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_the_database_of_the_first_start_becomes_real_while_it_is_open(tmp_path, mode):
+    code = f"""
+(out / "new").mkdir()
+database = sqlite3.connect(out / "new/study.db")
+database.executescript("pragma journal_mode = {mode}; create table steps (number)")
+database.execute("insert into steps values (1)")
+print(overlay.close(is_first=True))
+database.execute("insert into steps values (2)")
+database.commit()
+database.close()
+print(sqlite3.connect(out / "new/study.db").execute("select * from steps").fetchall())
+"""
+    assert run(tmp_path, code, "follower")[0] == "[]\n[(1,), (2,)]\n"
 
 
 def test_a_trial_does_not_change_a_database(tmp_path):

@@ -7,9 +7,9 @@ import contextlib
 import functools
 import io
 import os
-import re
+import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import IO, Any, Protocol
 
@@ -20,7 +20,8 @@ _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _FLAGS_OF_MODE = {"w": os.O_CREAT | os.O_TRUNC, "a": os.O_CREAT | os.O_APPEND, "x": os.O_CREAT | os.O_EXCL, "+": os.O_RDWR}
 _READING = ["stat", "access", "statvfs", "chdir", "listxattr", "getxattr"]
 _CHANGING = ["truncate", "chmod", "chown", "utime", "setxattr"]
-_CHANGING_STATEMENT = re.compile(r"\s*(insert|update|replace|delete|drop)\b", re.IGNORECASE)
+# The options of `sqlite3.connect` that may be positional.
+_OF_CONNECT = ("timeout", "detect_types", "isolation_level", "check_same_thread", "factory", "cached_statements", "uri")
 # These modules keep a reference of their own to `open`.
 _COPIES_OF_OPEN = {"tarfile": "bltn_open", "bz2": "_builtin_open"}
 
@@ -36,10 +37,11 @@ class Redirection(Protocol):
     def for_writing(self, path: str, flags: int, follows: bool = True) -> str:
         """Takes the flags of `os.open`."""
 
-    def for_database(self, path: str) -> str: ...
+    def connect(self, path: str, options: dict[str, Any]) -> Any:
+        """Returns a connection of sqlite3, or None if an ordinary one will do."""
 
-    def note_shared(self, paths: Sequence[str]) -> None:
-        """Is told of a database that a statement changes."""
+    def for_program(self, words: list[str], cwd: str | None) -> contextlib.AbstractContextManager[tuple[list[str], str | None]]:
+        """Returns a block for a program's whole run, which gives its words and its working directory."""
 
     def for_folder(self, path: str) -> str | None:
         """Returns where to make a folder, or None if there is no need."""
@@ -181,13 +183,19 @@ class _Patches:
         return original(path) if entries is None else _Scan(entries)
 
     def connect(self, original: Callable[..., Any], database: Any, *args: Any, **options: Any) -> Any:
-        is_file = not options.get("uri") and database != ":memory:"
-        if not is_file:
-            return original(database, *args, **options)
-        connection = original(self._located(database, None, self._to.for_database), *args, **options)
-        paths = [os.path.abspath(os.fsdecode(database))]
-        connection.set_trace_callback(lambda statement: self._to.note_shared(paths) if _CHANGING_STATEMENT.match(statement) else None)
-        return connection
+        named = dict(zip(_OF_CONNECT, args, strict=False)) | options
+        path = os.fsdecode(database)
+        is_file = path not in ("", ":memory:") and not (named.get("uri") and path.startswith("file:"))
+        connection = self._to.connect(path, named) if is_file and isinstance(named.get("factory", object), type) else None
+        return original(database, *args, **options) if connection is None else connection
+
+    def run(self, original: Callable[..., Any], args: Any, *rest: Any, **options: Any) -> Any:
+        is_text = isinstance(args, (str, bytes, os.PathLike))
+        words = [os.fsdecode(word) for word in ([args] if is_text else args)]
+        cwd = options.get("cwd") and os.fsdecode(options["cwd"])
+        with self._to.for_program(words, cwd) as (own, own_cwd):
+            given = args if own == words and isinstance(args, (list, tuple)) else own[0] if is_text else own
+            return original(given, *rest, **(options if own_cwd == cwd else options | {"cwd": own_cwd}))
 
 
 @functools.cache
@@ -213,6 +221,10 @@ def redirect_through(redirection: Redirection) -> None:
     for name, patch in ways.items():
         replace_in_os(name, patched(patch, getattr(os, name)))
 
+    # The other functions that wait for their program call these.
+    for module, name in ((os, "system"), (subprocess, "run"), (subprocess, "call")):
+        setattr(module, name, functools.wraps(getattr(module, name))(patched(patches.run, getattr(module, name))))
+
     original_open = io.open
     accessor = getattr(sys.modules.get("pathlib"), "_NormalAccessor", None)
     holders = [
@@ -230,6 +242,6 @@ def redirect_through(redirection: Redirection) -> None:
     def patch_sqlite(module: ModuleType) -> None:
         module.connect = functools.wraps(module.connect)(patched(patches.connect, module.connect))  # type: ignore[attr-defined]
 
-    for module in ("sqlite3.dbapi2", "sqlite3"):
-        after_import(module, patch_sqlite)
+    for name in ("sqlite3.dbapi2", "sqlite3"):
+        after_import(name, patch_sqlite)
     redirect_native_opens(lambda path, flags: path if redirection.is_idle() else patches.locate(path, flags))

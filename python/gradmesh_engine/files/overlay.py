@@ -12,20 +12,26 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import logging
 import math
 import os
+import re
 import shutil
 import stat
 import time
 import weakref
 from collections.abc import Iterator, Sequence
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from ..compat.redirection import redirect_through
 from .audit import is_own_work, own_work
 from .borrowed import BORROWED
+from .commands import with_paths
 from .outside import OutsideWrites
+
+if TYPE_CHECKING:
+    from .databases import Connection
 
 # A script that has made more than this at its start has prepared data, and has not just begun its results.
 PREPARED_BYTES = 2**20
@@ -34,6 +40,8 @@ _MAX_COPIED_BYTES = 2**26
 # The clock of a file server may differ from that of the submitting node.
 _CLOCK_TOLERANCE_S = 600
 _MAX_LINKS = 40
+# A program gets a copy of a folder with up to this many entries.
+_MAX_LENT_ENTRIES = 1000
 # A link there may lead to a pipe or to a file without a name.
 _OF_KERNEL = ("/proc/", "/dev/")
 # The patches of this function would make each path much slower to resolve.
@@ -65,10 +73,17 @@ class Overlay:
         self._removed: dict[str, float] = {}
         self._files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
         self._shared: set[str] = set()
+        # The folders that the script has made, or has tried to make.
+        self._made: set[str] = set()
+        # The real paths of the databases that have a private version.
+        self._databases: set[str] = set()
+        self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
         if not is_trial:
             shutil.rmtree(folder, ignore_errors=True)
 
     def open(self, is_starting: bool = True) -> None:
+        for connection in [] if self.is_open else self._connections_to():
+            connection.guard(not connection.in_transaction)
         self.is_open = True
         self._is_starting = is_starting
         redirect_through(self)
@@ -103,27 +118,59 @@ class Overlay:
                 os.close(os.open(own, os.O_WRONLY | os.O_CREAT, stat.S_IMODE(os.stat(real).st_mode)))
             return own
 
-    def for_database(self, path: str) -> str:
-        """SQLite locks a database for each change, so followers share the real one. Its connection could not move there later."""
-        if self.is_trial:
-            return self.for_writing(path, os.O_RDWR | os.O_CREAT)
-        self.keep_named(os.path.abspath(path))
-        return path
+    def connect(self, path: str, options: dict[str, Any]) -> Connection | None:
+        with own_work():
+            real = self._resolve(path, follows=True)
+            if self._find(real) == real and not self._counts(real, os.O_RDWR):
+                return None
+            # Most scripts never import SQLite.
+            from . import databases
+
+            is_behind = not (self.is_trial or self._is_starting) and _changed_at(real) > _changed_at(self._folder + real)
+            if is_behind and real in self._databases and not self._connections_to(real):
+                self._drop_database(real)
+            is_real = self._find(real) == real and os.path.exists(real)
+            connection = databases.connect(real if is_real else self._prepare(real), options)
+            connection.real, connection.before_change = real, functools.partial(self._copy_database, real)
+            self._connections.add(connection)
+            if is_real:
+                connection.guard(True)
+            else:
+                self._databases.add(real)
+            return connection
+
+    @contextlib.contextmanager
+    def for_program(self, words: list[str], cwd: str | None) -> Iterator[tuple[list[str], str | None]]:
+        """Gives a program private copies of the job's places that its command names, and of all that it is to remove."""
+        lent: dict[str, tuple[int, int]] = {}
+
+        def locate(path: str, removes: bool) -> str | None:
+            real = self._resolve(os.path.join(cwd or os.curdir, path), follows=not removes or path.endswith(os.sep))
+            return self._folder + real if self._must_lend(real, removes) and self._lend(real, lent, may_link=removes) else None
+
+        with own_work():
+            command = with_paths(words, locate), cwd and (locate(os.curdir, False) or cwd)
+        try:
+            yield command
+        finally:
+            with own_work():
+                self._take_back(lent)
 
     def note_shared(self, paths: Sequence[str]) -> None:
-        """Warns of those of the job's places that SQLite or another program may change although this trainer is not the main one."""
+        """Warns of those of the job's places that a program may change without a copy, although this trainer is not the main one."""
         if not self.is_open or self.is_trial:
             return
         with own_work():
-            for real in {self._resolve(path, follows=True) for path in paths} - self._shared:
+            for real in {self._resolve(path, follows=True) for path in paths if self._folder not in path} - self._shared:
                 if self._outside.counts(real) and (self._is_of_job(real) or self._find(real) != real):
                     self._shared.add(real)
-                    logger.warning(f"SQLite or another program may change {real} for each trainer; run that code only on the main one")
+                    logger.warning(f"another program may change {real} for each trainer; run that code only on the main one")
 
     def for_folder(self, path: str) -> str | None:
         with own_work():
             real = self._resolve(path, follows=False)
             found = self._find(real)
+            self._made.add(real)
             if not os.path.lexists(found):
                 return self._prepare(real) if found != real or self._counts(real, os.O_CREAT) else path
             # The main trainer's script has made this folder at the same line.
@@ -181,6 +228,8 @@ class Overlay:
             if self.is_trial:
                 return
             self._removed.clear()
+            for real in [real for real in self._databases if self._is_of_job(real)]:
+                self._drop_database(real)
             for own, real in self._changes():
                 if self._is_of_job(real) and not os.path.isdir(own):
                     os.remove(own)
@@ -197,6 +246,7 @@ class Overlay:
     def keep_named(self, text: str) -> None:
         """Makes the new files and folders real that a command names, because another program does not see the overlay."""
         if self._names and self.is_open:
+            text = re.sub(re.escape(self._folder) + r"\S*", "", text)
             with own_work():
                 self._move_out([(own, real) for own, real in self._changes() if real in text and not os.path.lexists(real)])
 
@@ -212,15 +262,103 @@ class Overlay:
         with own_work():
             self.is_open = False
             self._flush()
+            superseded = [real for real in self._databases if not is_first and self._is_of_job(real, _CLOCK_TOLERANCE_S)]
+            lost = [connection.real for connection in self._connections_to(*superseded) if superseded and connection.in_transaction]
+            for real in superseded:
+                self._drop_database(real)
+            for connection in self._connections_to():
+                connection.guard(False)
+                self._outside.add(connection.real)
             for path in self._removed if is_first else []:
                 _remove(path)
             changes = [(own, real) for own, real in self._changes() if not _is_unchanged_copy(own, real)]
             self._move_out([(own, real) for own, real in changes if is_first or not self._is_of_job(real, _CLOCK_TOLERANCE_S)])
-            lost = [real for descriptor, real in self._descriptors() if not self._continue(descriptor, real)]
+            lost += [real for descriptor, real in self._descriptors() if not self._continue(descriptor, real)]
             shutil.rmtree(self._folder, ignore_errors=True)
             self._removed.clear()
             self._names.clear()
+            self._databases.clear()
             return lost
+
+    def _connections_to(self, *paths: str) -> list[Connection]:
+        """Returns the open connections to some databases, or to any."""
+        return [connection for connection in self._connections if not connection.is_closed and (not paths or connection.real in paths)]
+
+    def _copy_database(self, real: str) -> None:
+        from . import databases
+
+        with own_work():
+            own = self._prepare(real)
+            if not os.path.exists(own):
+                databases.copy(real, own)
+            self._databases.add(real)
+            for connection in self._connections_to(real):
+                connection.move(own)
+
+    @contextlib.contextmanager
+    def _leaving_databases(self, paths: Sequence[str], commits: bool) -> Iterator[None]:
+        """Closes private databases for the block, after which their connections have the real ones."""
+        with own_work():
+            connections = self._connections_to(*paths) if paths else []
+            for connection in connections:
+                if commits:
+                    connection.commit()
+                connection.move(":memory:")
+            yield
+            self._databases -= set(paths)
+            for connection in connections:
+                connection.move(connection.real)
+                connection.guard(self.is_open)
+
+    def _drop_database(self, real: str) -> None:
+        with self._leaving_databases([real], commits=False):
+            for suffix in ("", "-wal", "-shm", "-journal"):
+                _remove(self._folder + real + suffix)
+
+    def _must_lend(self, real: str, removes: bool) -> bool:
+        if not self._outside.counts(real) or (os.path.isfile(real) and os.access(real, os.X_OK) and not removes):
+            return False
+        if os.path.lexists(real) and (removes or (os.path.isfile(real) and self._is_of_job(real))):
+            return True
+        is_known = os.path.join(real, "").startswith((*self._outside.named, *(os.path.join(path, "") for path in self._made)))
+        return is_known and (self._is_of_job(real) or (not os.path.lexists(real) and self._is_of_job(os.path.dirname(real))))
+
+    def _lend(self, real: str, lent: dict[str, tuple[int, int]], may_link: bool) -> bool:
+        """Completes the private version of a path. With `may_link`, links stand for what is too much to copy. Returns whether it has."""
+        paths = [real] if os.path.lexists(self._find(real)) else []
+        opened = set()
+        for path in paths:
+            if _is_folder(self._find(path)) and len(paths) <= _MAX_LENT_ENTRIES:
+                opened.add(path)
+                paths += [os.path.join(path, entry.name) for entry in self._entries(path)]
+        missing = [path for path in paths if self._find(path) == path]
+        is_small = len(paths) <= _MAX_LENT_ENTRIES and sum(os.lstat(path).st_size for path in missing) <= _MAX_COPIED_BYTES
+        if not (is_small or may_link):
+            return False
+        os.makedirs(os.path.dirname(self._prepare(real)), exist_ok=True)
+        for path in missing:
+            own = self._folder + path
+            # The main trainer may have removed it meanwhile.
+            with contextlib.suppress(FileNotFoundError):
+                if path in opened:
+                    os.makedirs(own, exist_ok=True)
+                elif not may_link and (os.path.isfile(path) or os.path.islink(path)):
+                    shutil.copy2(path, own, follow_symlinks=False)
+                else:
+                    os.symlink(BORROWED + path[1:], own)
+                lent[path] = _version_of(own)
+        return True
+
+    def _take_back(self, lent: dict[str, tuple[int, int]]) -> None:
+        """Keeps only a program's changes, so that the script goes on to see the main trainer's."""
+        for real, version in reversed(lent.items()):
+            own = self._folder + real
+            if not os.path.lexists(own):
+                self._hide(real)
+            elif _is_folder(own):
+                self._names.update(os.listdir(own))
+            elif _version_of(own) == version:
+                os.remove(own)
 
     def _counts(self, real: str, flags: int) -> bool:
         if not self._outside.counts(real):
@@ -322,14 +460,16 @@ class Overlay:
             return
         self._flush()
         moved = tuple(os.path.join(real, "") for _, real in changes)
-        descriptors = [(descriptor, real) for descriptor, real in self._descriptors() if os.path.join(real, "").startswith(moved)]
-        for own, real in changes:
-            self._outside.add(real)
-            os.makedirs(os.path.dirname(real), exist_ok=True)
-            _move(own, real)
-            self._removed.pop(real, None)
-        for descriptor, real in descriptors:
-            _reopen(descriptor, real, at_end=False)
+        with self._leaving_databases([real for real in self._databases if os.path.join(real, "").startswith(moved)], commits=True):
+            descriptors = [(descriptor, real) for descriptor, real in self._descriptors() if os.path.join(real, "").startswith(moved)]
+            # A database takes its log with it as it closes.
+            for own, real in (change for change in changes if os.path.lexists(change[0])):
+                self._outside.add(real)
+                os.makedirs(os.path.dirname(real), exist_ok=True)
+                _move(own, real)
+                self._removed.pop(real, None)
+            for descriptor, real in descriptors:
+                _reopen(descriptor, real, at_end=False)
 
     def _continue(self, descriptor: int, real: str) -> bool:
         """Lets an open file go on in the job's version. Returns False if the script may be updating it in place."""
@@ -364,6 +504,15 @@ def _changed_at(path: str) -> float:
         return os.lstat(path).st_ctime
     except OSError:
         return -math.inf
+
+
+def _is_folder(path: str) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+def _version_of(path: str) -> tuple[int, int]:
+    status = os.lstat(path)
+    return status.st_size, status.st_mtime_ns
 
 
 def _is_unchanged_copy(own: str, real: str) -> bool:
