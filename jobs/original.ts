@@ -20,6 +20,12 @@ interface Worker {
   slot?: string | undefined
 }
 
+interface Group {
+  members: readonly Worker[]
+  resume: { from: string[] }
+  main?: string | undefined
+}
+
 /** Returns the node of the original. A job whose project was uploaded from another machine has none. */
 export function originalNodeOf({ submitter, requires, upload }: Omit<Job, 'job'>): string | undefined {
   return upload === undefined && requires?.includes(ORIGINAL_FEATURE) ? submitter : undefined
@@ -31,15 +37,19 @@ export function locationOf(job: Omit<Job, 'job'>, node: string): 'home' | 'away'
 }
 
 /** Like {@link mainOrder}, but the members that have brought a generation's state come before those that have joined with it. */
-export function referenceOrder(job: Job, { members, resume }: { members: readonly Worker[]; resume: { from: string[] } }): string[] {
+export function referenceOrder(job: Job, { members, resume, main }: Group): string[] {
   const isNewcomer = (trainer: string) => Number(!resume.from.includes(trainer))
-  return mainOrder(job, members).sort((a, b) => isNewcomer(a) - isNewcomer(b))
+  return mainOrder(job, members, main).sort((a, b) => isNewcomer(a) - isNewcomer(b))
 }
 
-/** Returns the ids of the workers in the order in which they become the main one: those of the original's node by slot, then the others. */
-export function mainOrder(job: Job, workers: readonly Worker[]): string[] {
-  const home = originalNodeOf(job)
-  const keyOf = ({ slot, trainer }: Worker): string => `${slot} ${trainer}`
+/**
+ * Returns the ids of the workers in the order in which they become the main one: those of the original's node by slot, then the others.
+ *
+ * @param main - a slot that comes first. Its node then takes the place of the original's.
+ */
+export function mainOrder(job: Job, workers: readonly Worker[], main?: string): string[] {
+  const home = main === undefined ? originalNodeOf(job) : main.slice(0, main.indexOf('/'))
+  const keyOf = ({ slot, trainer }: Worker): string => `${Number(slot !== main)} ${slot} ${trainer}`
   const first = home === undefined ? [] : workers.filter(({ node }) => node === home).sort((a, b) => (keyOf(a) < keyOf(b) ? -1 : 1))
   const others = workers.filter(worker => !first.includes(worker)).map(({ trainer }) => trainer)
   return [...first.map(({ trainer }) => trainer), ...rendezvousOrder(`${job.job}/evaluation`, others)]

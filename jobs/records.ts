@@ -220,6 +220,8 @@ const groupRecordSchema = z.object({
   branch: branchId.optional(),
   /** Sorted by trainer id. A member's index is its rank. */
   members: z.array(memberSchema).min(1).max(MAX_TRAINERS),
+  /** The slot that comes first in the order of main workers, if the job must keep one. */
+  main: name.optional(),
   /** The nodes that vote on the next generation. */
   voters: z.array(name).min(1).max(MAX_TRAINERS),
   algorithm: name,
@@ -448,6 +450,8 @@ export function parseGenerationKey(key: string): { job: string; generation: numb
 
 /** The finding that a job's script writes to a disk that several of its machines share. */
 export const SHARED_DISK_FINDING = 'sharedDisk'
+/** The finding of the slot whose trainer must stay the main one, because only that has the script's files outside its project. */
+export const MAIN_SLOT_FINDING = 'mainSlot'
 
 /**
  * Every new job needs this feature, so nodes of the previous release take no part in it, and a new field, default or message needs no

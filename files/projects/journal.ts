@@ -58,6 +58,8 @@ export class Journal {
   readonly sought = new Map<string, number>()
   /** What the script has written outside its project. */
   readonly outside = new Map<string, number>()
+  /** Those that an attached script's main trainer keeps open to add to them. Python may not have written out what it has added. */
+  readonly growing = new Map<string, number>()
   /** Those of these paths that are at a place which an argument names, and such places if they did not exist at the start. */
   readonly named = new Map<string, number>()
   /** Files in the project that the script has opened for their content, each with the time at which a process first did. */

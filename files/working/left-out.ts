@@ -1,10 +1,9 @@
 /** Tells the user which of a script's files stay on a node, and of other surprises in its private folder. Each is named once. */
 import { realpathSync } from 'node:fs'
-import { homedir, tmpdir } from 'node:os'
 import { dirname } from 'node:path'
 import { entryOf, type Journal, type Log, named, type PrivateFolder } from '../projects/index.ts'
-import { hasChangedSince, isInCache, returnsFromOutside } from './outside.ts'
-import { type Location, placesNamedBy } from './side-effects.ts'
+import { hasChangedSince, isInCache, returningPaths } from './outside.ts'
+import type { Location } from './side-effects.ts'
 import { LISTED } from './written-files.ts'
 
 const OUTSIDE_PROJECT = "it is outside the project's folder"
@@ -47,15 +46,6 @@ export class LeftOut {
     })
   }
 
-  /** Returns the folders outside its project in which the script has changed anything. Other programs may have written there too. */
-  outsideFolders(journal: Journal): string[] {
-    const { root, project } = this.#init
-    const general = ['/', homedir(), tmpdir(), dirname(project), ...placesNamedBy(this.#init).map(path => dirname(path))]
-    const files = this.outside(journal).map(file => file.replace(root, ''))
-    const folders = [...new Set(files.map(file => (general.includes(dirname(file)) ? file : dirname(file))))]
-    return folders.filter(path => !folders.some(other => path.startsWith(`${other}/`)))
-  }
-
   /** Names a link of the user's, behind which this node puts none of the job's files. */
   reportLink(link: string): void {
     const { node, log, cwd } = this.#init
@@ -64,16 +54,21 @@ export class LeftOut {
       log('warn', [`the script may not find the job's files in ${name} on ${node}, because that link leads out of the project`])
   }
 
-  /** @param changedOriginals - links whose originals have changed */
-  report(journal: Journal, changedOriginals: string[] = []): void {
+  /**
+   * @param changedOriginals - links whose originals have changed
+   * @param isSettled - whether the script has ended
+   */
+  report(journal: Journal, changedOriginals: string[] = [], isSettled = false): void {
     const { node, log, root, location, keepsLocalFiles = false } = this.#init
     // On the user's machine, these files are where plain Python would have put them.
-    const outside = location === 'home' && keepsLocalFiles ? [] : this.outside(journal)
+    const areInPlace = location === 'home' && keepsLocalFiles
+    // What an attached script has made at its start returns if it goes on to write there.
+    const outside = areInPlace || (journal.stepping.size > 0 && !isSettled) ? [] : this.outside(journal)
     const hasReason = (path: string): boolean => path !== '/' && (this.reasons.has(path) || hasReason(dirname(path)))
+    const returning = location === 'away' && outside.length > 0 ? returningPaths(journal, this.#init) : undefined
     for (const file of outside) {
       const isInPlace = location === 'home' && !file.startsWith(`${root}/`)
-      const returns = location === 'away' && returnsFromOutside(journal, file)
-      if (!isInPlace && !returns && !hasReason(file)) this.reasons.set(file, OUTSIDE_PROJECT)
+      if (!isInPlace && !returning?.has(file) && !hasReason(file)) this.reasons.set(file, OUTSIDE_PROJECT)
     }
     for (const [reason, files] of Map.groupBy(this.reasons.keys(), file => this.reasons.get(file))) {
       if (reason === undefined) continue

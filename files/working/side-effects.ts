@@ -139,7 +139,7 @@ export class SideEffects {
   /** On the user's machine, such results are where they belong already, unless they are a trial's. */
   async #outside(snapshot: Snapshot): Promise<Changes> {
     const changed: Change[] = []
-    const found = await findOutside(this.#journal, this.#folder.root, { onlyPrivate: this.#location === 'home' })
+    const found = await findOutside(this.#journal, this.#folder, { onlyPrivate: this.#location === 'home' })
     for (const stored of found) {
       const { entry } = stored
       const saved = snapshot.files.get(entry.path)?.entry

@@ -166,7 +166,7 @@ export class SnapshotWriter {
         removed
       )
       const originals = (await this.#originals.find(isSettled)).filter(file => !this.#awaited.isPlaceholder(file))
-      leftOut.report(journal, originals)
+      leftOut.report(journal, originals, isSettled)
       if (taken.changed.length + taken.removed.length + (options.isLast ? touchedFolders(this.#checkout, taken).length : 0) === 0)
         return undefined
       try {

@@ -17,6 +17,7 @@ import { AwaitedFiles } from './awaited-files.ts'
 import { findChanges } from './changes.ts'
 import { Checkout } from './checkout.ts'
 import { discardChanges } from './discard.ts'
+import { type OutsidePlace, outsidePlaces } from './outside.ts'
 import type { Read } from './reads.ts'
 import { linksAmong, type PathPair } from './saved-paths.ts'
 import { placesNamedBy, SideEffects } from './side-effects.ts'
@@ -299,9 +300,9 @@ export class WorkingFolder {
     return files.some(file => inUse!.has(file))
   }
 
-  /** Returns the folders outside its project in which the script has written. */
-  outside(): string[] {
-    return this.#checkout.leftOut.outsideFolders(this.journal)
+  /** @see outsidePlaces */
+  outsidePlaces(): OutsidePlace[] {
+    return outsidePlaces(this.journal, this.#init, this.snapshot)
   }
 
   /** Waits for the changes in progress, and applies no further snapshot. */

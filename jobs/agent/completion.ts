@@ -164,7 +164,7 @@ export class JobCompletion {
     { timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS, stopsAll = true, waitsForOthers = true, endsJob = false } = {}
   ): Promise<LastCheckpoint | undefined> {
     const id = job.record.job
-    const ids = job.kind.checkpoints === undefined ? [] : mainOrder(job.record, trainers)
+    const ids = job.kind.checkpoints === undefined ? [] : mainOrder(job.record, trainers, job.group?.main)
     const until = performance.now() + timeoutMs
     let last: unknown
     const attempts = ids.map(trainer => ({ trainer, unlessBlocked: ids.length > 1 }))

@@ -19,6 +19,7 @@ import {
   generationKey,
   groupRecord,
   type Heartbeat,
+  MAIN_SLOT_FINDING,
   memberStatus,
   type PeerFailureReport,
   type Progress,
@@ -524,6 +525,11 @@ export class JobCoordinator implements LocalCoordinator {
     return true
   }
 
+  #mainSlot(): string | undefined {
+    const finding = findingOf(this.#node.mesh, this.#state.record.job, MAIN_SLOT_FINDING)
+    return finding && String(JSON.parse(finding.text))
+  }
+
   async #propose(effect: Extract<CoordinatorEffect, { type: 'propose' }>): Promise<void> {
     const { mesh } = this.#node
     const { record, group: before, trainers, left, replica, reached } = this.#state
@@ -555,6 +561,7 @@ export class JobCoordinator implements LocalCoordinator {
               generation,
               branch,
               members: effect.members,
+              main: this.#mainSlot(),
               alive: staying(),
               reports: reports.map(r => voterReport.decode(r.report)),
               forced,

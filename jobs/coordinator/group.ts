@@ -91,6 +91,7 @@ interface Composition extends Pick<ReplicaChoice, 'spare' | 'reached'> {
   generation: number
   branch?: string | undefined
   members: readonly GroupMember[]
+  main?: string | undefined
   alive: readonly string[]
   reports: readonly VoterReport[]
   forced: boolean
@@ -121,6 +122,7 @@ export function composeGroup(init: Composition): GroupRecord {
     generation: init.generation,
     ...(init.branch && { branch: init.branch }),
     members,
+    ...(init.main && { main: init.main }),
     voters: votersOf(job.job, members, init.alive),
     algorithm: init.algorithm ?? 'none',
     founders: before?.founders ?? (start instanceof Error ? undefined : start.founders) ?? worldSize,

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { compare, type Entry, type Evidence, stopOf, type Tree, verdictOf } from './compare.ts'
+import { compare, type Entry, type Evidence, ownerStopOf, stopOf, type Tree, verdictOf } from './compare.ts'
 import { generateScript } from './script.ts'
 import { TRAIT_NAMES } from './traits.ts'
 
@@ -28,8 +28,8 @@ function treeOf(files: Files): Tree {
 function verdictWith(planted: Files, evidence: Partial<Evidence> = {}, judged = { ...script, folder: '../own' }): string {
   const actual = treeOf({ ...resultsIn(JOB_FOLDER), [`${KEPT}/best`]: 'old', [`${KEPT}/stale`]: 'stale', ...planted })
   const trees = { before: treeOf(BEFORE), expected: treeOf(resultsIn(PLAIN_FOLDER)), actual }
-  const job = { log: '', raised: [], names: ['own', 'neighbor'] }
-  return verdictOf(compare(judged, { ...trees, ...job, excuse: 'outside', ...evidence }))
+  const job = { raised: [], names: ['own', 'neighbor'] }
+  return verdictOf(compare(judged, { ...trees, ...job, ...evidence }))
 }
 
 t.test("a job is right despite another time in its folder's name, and despite another script's difference", async t => {
@@ -53,23 +53,19 @@ t.test('each planted difference is found', async t => {
     'a replaced file that is not kept': { [`${KEPT}/best`]: 'new' },
     'a deleted file that is not kept': { [`${KEPT}/stale`]: undefined }
   }
-  for (const [what, files] of Object.entries(planted)) t.equal(verdictWith(files), 'silent', what)
+  for (const [what, files] of Object.entries(planted)) t.equal(verdictWith(files), 'wrong', what)
 })
 
-t.test('only a warning with the path names a difference', async t => {
-  const verdictAfter = (log: string) => verdictWith({ 'own/log': 'a\n' }, { log })
-  for (const path of ['own/log.', '/home/user/project/own/log', 'own', 'own/best and 2 more files'])
-    t.equal(verdictAfter(`warning: lost ${path}`), 'named', path)
-  for (const path of ['own/best', 'own/lo', 'own/log2', 'script_own.py', 'neighbor/log and 2 more files', 'some files'])
-    t.equal(verdictAfter(`warning: lost ${path}`), 'silent', path)
-  t.equal(verdictAfter('the script wrote own/log'), 'silent')
-})
-
-t.test('a warning excuses only what the scenario allows, and never the loss of an earlier file', async t => {
-  const log = 'warning: lost own'
-  t.equal(verdictWith({ 'own/log': 'a\n' }, { log, excuse: 'nothing' }), 'unexcused')
-  for (const isIgnored of [true, false]) t.equal(verdictWith({ 'own/log': 'a\n' }, { log }, { ...script, isIgnored }), 'unexcused')
-  t.equal(verdictWith({ [`${KEPT}/best`]: undefined }, { log }), 'silent')
+t.test('a job may stop for a place outside the project only if its error names that', async t => {
+  const stopFor = (names: string, folder = '../own') =>
+    ownerStopOf(
+      { ...script, folder },
+      `error: the script has written outside its project on a, in ${names}, and no other trainer can continue those files`
+    )?.verdict
+  t.same(
+    [stopFor('/a, /data/own/3'), stopFor('/data/owner'), stopFor('/a and 2 more files'), stopFor('/data/own', 'own')],
+    ['stopped', undefined, undefined, undefined]
+  )
 })
 
 t.test("a job may stop only for a file that the user has in the script's ignored folder", async t => {
@@ -83,8 +79,8 @@ t.test("a job may stop only for a file that the user has in the script's ignored
 })
 
 t.test('an exception fails only its own script', async t => {
-  t.equal(verdictWith({}, { raised: [{ script: 'own', error: 'EOFError', path: '' }] }), 'failed')
-  t.equal(verdictWith({}, { raised: [{ script: 'neighbor', error: 'EOFError', path: '' }] }), 'right')
+  t.equal(verdictWith({}, { raised: [{ script: 'own', error: 'EOFError' }] }), 'failed')
+  t.equal(verdictWith({}, { raised: [{ script: 'neighbor', error: 'EOFError' }] }), 'right')
 })
 
 t.test('seeds have names of their own, reach every trait, and give the same script with their traits forced', async t => {
@@ -92,13 +88,4 @@ t.test('seeds have names of their own, reach every trait, and give the same scri
   t.ok(scripts.every(({ name }) => scripts.filter(other => other.name.includes(name)).length === 1))
   t.same([...new Set(scripts.flatMap(({ traits }) => traits))].sort(), TRAIT_NAMES.toSorted())
   for (const script of scripts.slice(0, 5)) t.same(generateScript(script.seed, script.traits), script)
-})
-
-t.test("the script's copy of a named file passes only with that file's content", async t => {
-  const expected = treeOf({ ...resultsIn(PLAIN_FOLDER), 'own/shell.txt': 'a\nb\n', 'own/shell-copy.txt': 'a\nb\n' })
-  const verdictOfCopy = (copy: string | undefined, log: string) =>
-    verdictWith({ 'own/shell.txt': 'b\n', 'own/shell-copy.txt': copy }, { expected, log })
-  const warning = 'warning: lines may be missing from own/shell.txt'
-  t.equal(verdictOfCopy('b\n', warning), 'named')
-  t.same([verdictOfCopy('a\n', warning), verdictOfCopy(undefined, warning), verdictOfCopy('b\n', '')], ['silent', 'silent', 'silent'])
 })

@@ -17,47 +17,36 @@ export type Tree = Map<string, Entry>
 export interface Raised {
   script: string
   error: string
-  /** The file that the exception is about. */
-  path: string
 }
-
-/** What may differ if a warning names it. The hosts share no disk, so each has its own places `outside` the project. */
-export type Excuse = 'nothing' | 'outside'
 
 export interface Evidence {
   before: Tree
   expected: Tree
   actual: Tree
-  log: string
   raised: Raised[]
-  excuse: Excuse
   /** The names of the job's scripts. A difference that belongs to none of them counts for all. */
   names: string[]
 }
 
-/** From the best to the worst. `named` and `unexcused` both differ with a warning, but only the first passes. */
-export const VERDICTS = ['right', 'stopped', 'named', 'unexcused', 'silent', 'failed'] as const
+/** From the best to the worst. */
+export const VERDICTS = ['right', 'stopped', 'wrong', 'failed'] as const
 export type Verdict = (typeof VERDICTS)[number]
 
 export interface Finding {
   verdict: Verdict
   text: string
-  /** Whether the files of other scripts may have taken its place in a warning that lists only the first few. */
-  mayBeUnlisted?: boolean
 }
 
 /** A run's folder is that of `--out`, or has the job's id as its name if the node delivers the files. */
 const RUN_FOLDERS = /^runs($|\/(job-\d+|[0-9a-f]+)($|\/))/
 const REPLACED_FILES = /^runs\/[^/]+\/replaced-files\//
-const COPY_SUFFIX = /-copy\.txt$/
-const SHORTENED = /and [\d,]+ more/
 
 export function verdictOf(findings: Finding[]): Verdict {
   return VERDICTS.findLast(verdict => findings.some(finding => finding.verdict === verdict)) ?? 'right'
 }
 
 export function passes(findings: Finding[]): boolean {
-  return ['right', 'stopped', 'named'].includes(verdictOf(findings))
+  return ['right', 'stopped'].includes(verdictOf(findings))
 }
 
 export function compare(script: Script, evidence: Evidence): Finding[] {
@@ -68,36 +57,23 @@ export function compare(script: Script, evidence: Evidence): Finding[] {
   const expected = withStableNames(own(evidence.expected), before)
   const actual = withStableNames(own(evidence.actual), before)
 
-  const isExcused = evidence.excuse === 'outside' && script.folder.startsWith('../')
-  const warnings = evidence.log.split('\n').filter(line => /^(warning|error)\b/.test(line))
-  const mayBeUnlisted = isExcused && warnings.some(warning => SHORTENED.test(warning))
-  const judge = (path: string, text: string, otherwise: Verdict): Finding => {
-    if (warnings.some(warning => namesPath(warning, path, name))) return { verdict: isExcused ? 'named' : 'unexcused', text }
-    return { verdict: otherwise, text, mayBeUnlisted: mayBeUnlisted && path.includes(name) }
-  }
-
   const findings = lostFiles(name, before, actual, evidence)
   const raised = evidence.raised.find(({ script }) => script === name)
-  if (raised !== undefined) return [judge(raised.path, raised.error, 'failed'), ...findings]
+  if (raised !== undefined) return [{ verdict: 'failed', text: raised.error }, ...findings]
 
-  const mayGoToRun = isExcused && script.traits.includes('outside-argument')
   const ofOthers = [...evidence.expected.keys(), ...evidence.actual.keys()].filter(path => !isOwn(path))
   const allPaths = [...expected.keys(), ...actual.keys(), ...ofOthers]
   for (const path of new Set([...expected.keys(), ...actual.keys()].sort())) {
     const [wanted, found] = [expected.get(path), actual.get(path)]
     if (isSame(wanted, found)) {
       if (wanted!.attributes !== found!.attributes)
-        findings.push(judge(path, `${path} has ${found!.attributes} instead of ${wanted!.attributes}`, 'silent'))
+        findings.push({ verdict: 'wrong', text: `${path} has ${found!.attributes} instead of ${wanted!.attributes}` })
       continue
     }
     // What is in a folder speaks for it.
     const isFolder = [wanted, found].every(entry => entry === undefined || entry.type === 'folder')
     if (isFolder && allPaths.some(inner => inner.startsWith(`${path}/`))) continue
-    if (mayGoToRun && copiesOf(path, name, evidence, RUN_FOLDERS).some(copy => isSame(copy, wanted))) continue
-    // A true copy of a file that differs is judged as that file.
-    const source = path.replace(COPY_SUFFIX, '.txt')
-    const isTrueCopy = found !== undefined && isSame(found, actual.get(source)) && isSame(wanted, expected.get(source))
-    findings.push(judge(isTrueCopy ? source : path, `${path} ${describe(wanted, found)}`, 'silent'))
+    findings.push({ verdict: 'wrong', text: `${path} ${describe(wanted, found)}` })
   }
   return findings
 }
@@ -110,6 +86,14 @@ export function stopOf({ folder, isIgnored }: Script, before: Tree, log: string)
   return hasStayed && path !== undefined ? { verdict: 'stopped', text: `the job has asked for ${path}` } : undefined
 }
 
+/** A job may stop if its main trainer has left with the script's own folder outside the project, provided that its error names that. */
+export function ownerStopOf({ name, folder }: Script, log: string): Finding | undefined {
+  const [, names = ''] =
+    /^(?:error|failed): .*has written outside its project on .*?, in (.*), and no other trainer can continue/m.exec(log) ?? []
+  const path = names.split(/,? /).find(path => path.split('/').includes(name))
+  return folder.startsWith('../') && path !== undefined ? { verdict: 'stopped', text: `the job has stopped for ${path}` } : undefined
+}
+
 /** An earlier file of the project must be in `replaced-files`, unless it has only grown or got another name. No warning excuses its loss. */
 function lostFiles(name: string, before: Tree, actual: Tree, evidence: Evidence): Finding[] {
   const changed = [...actual].filter(([path, entry]) => !isSame(entry, before.get(path))).map(([, entry]) => entry)
@@ -117,7 +101,7 @@ function lostFiles(name: string, before: Tree, actual: Tree, evidence: Evidence)
     if (entry.type !== 'file' || path.startsWith('../')) return []
     const copies = copiesOf(path, name, evidence, REPLACED_FILES)
     if ([actual.get(path), ...changed, ...copies].some(kept => kept?.content.startsWith(entry.content))) return []
-    return [{ verdict: 'silent', text: `the earlier ${path} is not in replaced-files` }]
+    return [{ verdict: 'wrong', text: `the earlier ${path} is not in replaced-files` }]
   })
 }
 
@@ -130,15 +114,6 @@ function copiesOf(path: string, name: string, { before, actual }: Evidence, fold
 /** Returns the part of a path that is the same on every machine and through every link. */
 function tailOf(path: string, name: string): string {
   return path.slice(Math.max(0, path.indexOf(name))).replace(VARYING, '*')
-}
-
-/** A warning may name the path, a folder of the script that has it, or the first of several files of the script. */
-function namesPath(warning: string, path: string, name: string): boolean {
-  const mentioned = (warning.match(/[\w./-]*\w/g) ?? []).filter(word => word.split('/').includes(name))
-  if (mentioned.length > 0 && path.includes(name) && SHORTENED.test(warning)) return true
-  // A log that was named may have been rotated since.
-  if (/\.log\.\d$/.test(path) && namesPath(warning, path.slice(0, -2), name)) return true
-  return mentioned.some(word => `${tailOf(path, name)}/`.startsWith(`${tailOf(word, name)}/`))
 }
 
 /** Puts `*` for the time or the random part in a new folder's name. Of several such folders only the fullest gets it, so the others differ. */

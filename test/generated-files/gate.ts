@@ -23,6 +23,8 @@ export class Gate {
   readonly ends: number[]
   /** The host that takes fewer steps than the other during a cut. */
   slowHost: Host | undefined
+  /** The host on which the script has run to its end. */
+  lastHost: Host | undefined
   /** A joiner whose script fails above its loops starts again without the job's files. Only a second failure is the script's. */
   readonly #restarting = new Set<Host>()
 
@@ -45,7 +47,11 @@ export class Gate {
     while (this.ends.length < EPOCHS) this.endEpoch()
   }
 
-  answer(host: Host, message: Step | Raised | { failsAtTop: string }): object {
+  answer(host: Host, message: Step | Raised | { failsAtTop: string } | { hasEnded: true }): object {
+    if ('hasEnded' in message) {
+      this.lastHost = host
+      return {}
+    }
     if ('failsAtTop' in message) {
       const raises = this.steps.length > 0 && !this.#restarting.has(host)
       this.#restarting.add(host)

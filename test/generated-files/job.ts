@@ -60,14 +60,14 @@ export class Job {
     await this.#endEpoch()
   }
 
-  /** Both nodes train a branch, and meet again. */
+  /** Both nodes train a branch, and meet again. The other's branch may fail instead. */
   async cut({ winner }: { winner: Role }): Promise<void> {
     const [ahead, behind] = [this.#lab[winner], this.#peerOf(winner)]
     await this.#copiesCheckpoint()
     this.#gate.slowHost = behind
     this.#lab.network.drop(behind)
-    await Promise.all([this.#trains(ahead, 'alone'), this.#trains(behind, 'alone')])
-    await this.#until(`${winner} to get ahead`, () => this.#gate.stepOf(ahead) > this.#gate.stepOf(behind) + 4)
+    const [, goesOn] = await Promise.all([this.#trains(this.#lab.submitter, 'alone'), this.#otherGoesOn()])
+    if (goesOn) await this.#until(`${winner} to get ahead`, () => this.#gate.stepOf(ahead) > this.#gate.stepOf(behind) + 4)
     this.#lab.network.heal(behind)
     await this.#trains(behind, 'together')
     this.#gate.slowHost = undefined
@@ -76,17 +76,18 @@ export class Job {
 
   /** The submitter loses power, and with it the command. It returns after the other has ended an epoch alone. */
   async rebootSubmitter(): Promise<void> {
-    const { submitter, other } = this.#lab
+    const { submitter } = this.#lab
     await this.#copiesCheckpoint()
     submitter.powerOff()
     await this.#commands[0]!.ended
     this.#result = undefined
-    await this.#trains(other, 'alone')
-    await this.#endEpoch()
+    const goesOn = await this.#otherGoesOn()
+    if (goesOn) await this.#endEpoch()
     submitter.powerOn()
     await this.#lab.startNode(submitter)
+    if (!goesOn) this.#follow(['logs', this.#name])
     await this.#trains(submitter, 'together')
-    this.#follow(['logs', this.#name])
+    if (goesOn) this.#follow(['logs', this.#name])
   }
 
   /** Lets the job run to its end, and throws unless it succeeds. */
@@ -115,6 +116,17 @@ export class Job {
     const [, job] = /job (\w+), results in/.exec(this.log())!
     const { stateDir } = this.#lab.nodes.get(this.#lab.other)!
     await this.#until('the copy of a checkpoint', () => globSync(`jobs/${job}/checkpoints/*/*`, { cwd: stateDir }).length >= 2)
+  }
+
+  /** Waits until the other host trains alone, or has failed the job. */
+  async #otherGoesOn(): Promise<boolean> {
+    const { other, nodes } = this.#lab
+    const [, job] = /job (\w+), results in/.exec(this.log())!
+    const count = () => this.#gate.steps.filter(step => step.host === other && step.isAlone).length
+    const before = count()
+    const hasFailed = async () => (await nodes.get(other)!.client.job(job!)).state === 'failed'
+    await until('other to train alone', async () => count() >= before + 2 || (await hasFailed()), TIMEOUT_MS)
+    return count() >= before + 2
   }
 
   async #endEpoch(): Promise<void> {

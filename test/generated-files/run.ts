@@ -19,7 +19,6 @@ interface Options {
   scenario?: string[]
   traits?: string[]
   keep?: string
-  repeat: boolean
   verbose?: boolean
   show?: boolean
 }
@@ -35,7 +34,6 @@ const program = new Command('npm run test:generated-files --')
   .option('--scenario <a,b>', `force one job for each of these, in the same project: ${scenarioNames.join(', ')}`, listOf(scenarioNames))
   .option('--traits <a,b>', `force these: ${TRAIT_NAMES.join(', ')}`, listOf(TRAIT_NAMES))
   .option('--keep <dir>', "keep each job's folders and logs here")
-  .option('--no-repeat', 'do not repeat scripts in a smaller job if a warning has listed only some of its files')
   .option('--verbose', 'print every difference, also those that pass')
   .option('--show', 'print the scripts, and run nothing')
   .exitOverride(error => process.exit(error.exitCode === 0 ? 0 : 2))
@@ -54,10 +52,10 @@ async function runAll(): Promise<void> {
   if (unavailable) program.error(`cannot run: ${unavailable}`)
   const runner = new Runner(python.path, options.keep)
   const all: Finding[][] = []
-  for (const alike of Map.groupBy(scripts, script => scenariosFor(script).join()).values()) {
+  for (const alike of Map.groupBy(scripts, kindOf).values()) {
     for (const group of chunks(alike, options.perJob)) {
       const started = performance.now()
-      const findings = await runGroup(runner, group)
+      const findings = await runner.run(group, scenariosFor(group[0]!))
       const title = `seeds ${group[0]!.seed} to ${group.at(-1)!.seed}, --scenario ${scenariosFor(group[0]!)}`
       console.log(`${title}: ${summary([...findings.values()], started)}`)
       report(findings)
@@ -69,17 +67,10 @@ async function runAll(): Promise<void> {
   process.exitCode = all.every(passes) ? 0 : 1
 }
 
-/** A script whose only fault may be that others have crowded it out of a warning gets its verdict from a smaller job. */
-async function runGroup(runner: Runner, group: Script[]): Promise<Findings> {
-  const findings = await runner.run(group, scenariosFor(group[0]!))
-  if (!options.repeat || group.length === 1) return findings
-  const isUndecided = (own: Finding[]) => !passes(own) && passes(own.filter(finding => !finding.mayBeUnlisted))
-  const undecided = group.filter(script => isUndecided(findings.get(script)!))
-  for (const smaller of chunks(undecided, Math.ceil(group.length / 2))) {
-    console.log(`repeating seeds ${smaller.map(({ seed }) => seed)}, because a warning has listed only some of its files`)
-    for (const [script, own] of await runGroup(runner, smaller)) findings.set(script, own)
-  }
-  return findings
+/** A script that writes outside its project may stop a job whose main trainer moves, so the others then get a job of their own. */
+function kindOf(script: Script): string {
+  const scenarios = scenariosFor(script)
+  return `${scenarios} ${scenarios.some(name => SCENARIOS[name]!.movesMain) && script.folder.startsWith('../')}`
 }
 
 function report(findings: Findings): void {

@@ -1,9 +1,9 @@
 // Puts scripts into one project, runs its jobs and plain Python, and collects the findings.
 import { execFileSync } from 'node:child_process'
 import { mkdirSync, rmSync, writeFileSync } from 'node:fs'
-import { join } from 'node:path'
+import { basename, join } from 'node:path'
 import { HOME, type Host } from '../hosts/index.ts'
-import { compare, type Finding, stopOf } from './compare.ts'
+import { compare, type Finding, ownerStopOf, stopOf, type Tree } from './compare.ts'
 import { Job } from './job.ts'
 import { Lab } from './lab.ts'
 import { SCENARIOS } from './scenarios.ts'
@@ -57,7 +57,7 @@ export class Runner {
     this.jobs++
     const scripts = [...findings.keys()]
     const argv = ['train.py', String(run), ...scripts.map(script => argumentOf(script, project))]
-    const before = await readTree(lab.submitter, project)
+    let before = await readTree(lab.submitter, project)
     clear(lab.plain)
     copy(lab.submitter, lab.plain.path())
     // A path that an earlier job has saved may lead through a link of the node, which this host lacks.
@@ -71,19 +71,23 @@ export class Runner {
     const label = `${this.jobs}-seed-${scripts[0]!.seed}-${scenario}`
     if (failure !== undefined) {
       const text = [failure.message, ...job.log().trim().split('\n').slice(-6)].join('\n      ')
-      for (const [script, own] of findings) own.push(stopOf(script, before, job.log()) ?? { verdict: 'failed', text })
+      for (const [script, own] of findings)
+        own.push(stopOf(script, before, job.log()) ?? ownerStopOf(script, job.log()) ?? { verdict: 'failed', text })
       this.#save(lab, job, label)
       return false
     }
-    const actual = await readTree(lab.submitter, project)
+    let actual = await readTree(lab.submitter, project)
+    if (lab.gate.lastHost === lab.other && scripts.every(({ folder }) => folder.startsWith('../'))) {
+      await startFromOthersDisk(lab, project, scripts)
+      before = await readTree(lab.plain, project)
+      actual = withOutsideOf(await readTree(lab.other, project), actual, `runs/job-${run}`, scripts)
+    }
     const plain = await lab.runPlain(project, argv)
     const expected = await readTree(lab.plain, project)
     this.#save(lab, job, label)
 
-    const { excuse } = SCENARIOS[scenario]!
     const names = scripts.map(({ name }) => name)
-    const log = job.log()
-    const evidence = { before, expected, actual, log, raised: lab.gate.raised, excuse, names }
+    const evidence = { before, expected, actual, raised: lab.gate.raised, names }
     for (const [script, own] of findings) {
       const invalid = plain.raised.find(raised => raised.script === script.name)
       const found: Finding[] = invalid === undefined ? compare(script, evidence) : [{ verdict: 'failed', text: invalid.error }]
@@ -102,6 +106,25 @@ export class Runner {
     writeFileSync(join(folder, 'steps.log'), `the epochs end at ${lab.gate.ends.join(', ')}\n${steps.join('')}`)
     for (const { host, command } of lab.nodes.values()) writeFileSync(join(folder, `${host.name}.log`), command.output())
   }
+}
+
+/** The hosts share no disk. So if the other one ends a job, plain Python gets what that had outside the project, which is nothing. */
+async function startFromOthersDisk({ plain }: Lab, project: string, scripts: Script[]): Promise<void> {
+  for (const path of userFolders(plain)) if (basename(path) !== project) rmSync(path, { recursive: true })
+  for (const { folder } of scripts.filter(script => script.isLinked)) await plain.output(['mkdir', '-p', folder], { cwd: project })
+}
+
+/** Returns the submitter's project with the other host's disk. What is behind a link or at a relative path has come to the run's folder. */
+function withOutsideOf(others: Tree, submitters: Tree, out: string, scripts: Script[]): Tree {
+  const tree: Tree = new Map([...[...submitters].filter(([path]) => !path.startsWith('../')), ...others])
+  for (const { name, folder, isLinked, traits } of scripts) {
+    const copy = isLinked ? `${out}/project-files/${name}` : `${out}/outside-files${HOME}/${name}`
+    if (!isLinked && !traits.includes('outside-relative')) continue
+    const moved = (path: string) => (`${path}/`.startsWith(`${copy}/`) ? folder + path.slice(copy.length) : path)
+    for (const [path, entry] of submitters)
+      if (moved(path) !== path) tree.set(moved(path), entry.type === 'file' ? entry : { ...entry, content: moved(entry.content) })
+  }
+  return tree
 }
 
 async function play(job: Job, scenario: string, afterStart: () => void): Promise<undefined> {

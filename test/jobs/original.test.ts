@@ -16,6 +16,11 @@ t.test("the submitter's trainers come first, unless the job is an upload or no s
   }
 })
 
+t.test("a slot that the job must keep comes before the submitter's", async t => {
+  const record = { job: 'j', submitter: 'a', requires: [ORIGINAL_FEATURE] }
+  t.same(mainOrder(record, workers, 'b/gpu:1').slice(0, 2), ['b/gpu:1', 'b/gpu:0'])
+})
+
 t.test('the submitter has rank 0 under mesh run', async t => {
   const ranks = ranksOf(workers, 'b').map(({ slot, rank, nodeRank }) => `${slot} ${rank} ${nodeRank}`)
   t.same(ranks, ['b/gpu:0 0 0', 'b/gpu:1 1 0', 'a/gpu:0 2 1', 'c/gpu:0 3 2'])

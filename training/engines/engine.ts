@@ -246,6 +246,14 @@ export interface ScriptFolders {
   warnBeforeReturn?(step: number): void
   /** Returns what the main trainer has taken with it, if it is no member any more. With `canReturn`, the last checkpoint is older. */
   lostWithMain?(isMember: (trainer: string) => boolean): Promise<{ paths: string[]; canReturn: boolean } | undefined>
+  /**
+   * Waits while the main trainer must be another one, because only that has the script's files outside its project.
+   *
+   * @returns why this trainer cannot go on, if it is to be the main one and the other is not coming
+   */
+  awaitOwner?(generation: { members: readonly { slot: string }[]; isMain: boolean; signal: AbortSignal }): Promise<Error | undefined>
+  /** Whether that wait is under way, so that this trainer reaches no pause between two steps. */
+  readonly awaitsOwner?: boolean
   /** Answers a script that starts, or becomes the main one. */
   answer?(call: { action: string; stage: number; step: number; made: Record<string, string[]> }): Promise<unknown>
   /** Saves the files of a script that has ended, and returns the names of those that it has put into the job's folder. */

@@ -14,6 +14,7 @@ Kind = Literal[
     "rewritten",
     "opened",
     "outside",
+    "growing",
     "named",
     "cached",
     "held",

@@ -1,7 +1,8 @@
-"""Notes what a script writes outside its project. files/working/outside.ts brings back what is at a place that an argument names."""
+"""Notes what a script writes outside its project. files/working/outside.ts finds the results among that."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
@@ -23,6 +24,8 @@ class OutsideWrites:
         self.named = [as_prefix(os.path.expanduser(value)) for value in values if value.startswith(("/", "../", "~/"))]
         # Whether a path has been noted since somebody reset this.
         self.has_news = False
+        # The paths that the script has written since it began its steps.
+        self._written: set[str] = set()
         self._temporary = as_prefix(os.environ.get("TMPDIR", "/tmp"))
         # The node's state folder has `jobs/JOB` and `projects/NAME`.
         jobs = os.path.dirname(journal.job_folder)
@@ -31,13 +34,28 @@ class OutsideWrites:
 
     def add(self, path: str, is_written: bool = True) -> None:
         """Notes a real path with the time, which shows later whether the script has changed what it has opened."""
-        if self._journal.has("outside", path) or not self._may_be_result(path):
+        if path in self._written or not self._may_be_result(path):
             return
         if is_written:
             self.has_news = True
+            self._written.add(path)
             self._journal.add("outside", path, 1000 * time.time())
         if self._place_of(path) is not None:
             self._journal.add("named", path, 1000 * time.time())
+
+    def begin_steps(self) -> None:
+        """Makes every further write news, and notes the logs that the script has open, to which it writes without any event."""
+        # Windows lacks this module, and imports this file when a script runs under plain `python`.
+        import fcntl
+
+        self._written = set()
+        for descriptor in map(int, os.listdir("/proc/self/fd")):
+            with contextlib.suppress(OSError):
+                path, flags = os.readlink(f"/proc/self/fd/{descriptor}"), fcntl.fcntl(descriptor, fcntl.F_GETFL)
+                is_log = flags & (os.O_WRONLY | os.O_APPEND) and os.path.isfile(path) and not path.endswith(".lock")
+                if is_log and path in self._journal.paths("outside"):
+                    self._journal.add("growing", path)
+                    self.has_news = True
 
     def add_private(self, path: str) -> None:
         """Notes a path in the overlay of a trial, all of which comes back."""

@@ -264,6 +264,10 @@ class Writes:
             path = "".join(match.groups(""))
             if os.path.isdir(os.path.dirname(path) or ".") and not os.path.isdir(path):
                 self._take_over(path, "changes")
+            with contextlib.suppress(OSError):
+                real = os.path.realpath(os.path.join(_path_of(cwd) or os.curdir, path))
+                if not self._is_saved(real):
+                    self.outside.add(real)
 
     def _note_read(self, given: str, may_be_sought: bool = False) -> None:
         if len(self._read) >= _MAX_NOTED_READS:

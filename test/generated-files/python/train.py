@@ -7,7 +7,6 @@ socket, because a job would treat a file as one of the script's.
 import importlib
 import inspect
 import json
-import os
 import socket
 import sys
 import time
@@ -54,9 +53,7 @@ def attempt(name: str, function: Callable[..., Any], *args: Any) -> None:
             raise
         scripts.pop(name, None)
         lines = [frame.line for frame in traceback.extract_tb(error.__traceback__) if name in frame.filename]
-        # A trainer's own name for a numbered folder is a link to the job's, which is the one that a warning names.
-        path = os.path.realpath(error.filename) if isinstance(error, OSError) and error.filename else ""
-        ask(script=name, error=f"{type(error).__name__}: {error}, in {lines[-1:]}", path=path)
+        ask(script=name, error=f"{type(error).__name__}: {error}, in {lines[-1:]}")
 
 
 def load(name: str) -> None:
@@ -100,3 +97,4 @@ for epoch in job.epochs(EPOCHS):
             break
     call("epoch", epoch)
 call("end")
+ask(hasEnded=True)

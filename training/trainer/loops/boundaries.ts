@@ -56,7 +56,7 @@ export class Boundaries {
     this.#parts = parts
     this.#epochs = before === undefined ? new EpochAnnouncements(init) : before.#epochs
     const candidates = init.run.part ? replicaMembers(whole).filter(m => m.part === 0) : record.members
-    this.evaluator = mainOrder({ ...init.run.job, job: record.job }, candidates)[0]!
+    this.evaluator = mainOrder({ ...init.run.job, job: record.job }, candidates, whole.main)[0]!
     this.evaluates = this.evaluator === self || matesOf(whole, self).some(m => m.trainer === this.evaluator)
   }
 

@@ -129,7 +129,7 @@ export class DriftCheck {
   #mainRank(): number {
     const { whole, record } = this.#generation
     const members = this.#init.run.part === undefined ? record.members : replicaMembers(whole).filter(member => member.part === 0)
-    const [main] = referenceOrder(this.#init.run.job, { members, resume: whole.resume })
+    const [main] = referenceOrder(this.#init.run.job, { ...whole, members })
     const replica = [main, ...matesOf(whole, main).map(mate => mate.trainer)]
     return record.members.findIndex(({ trainer }) => replica.includes(trainer))
   }

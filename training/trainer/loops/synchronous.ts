@@ -456,7 +456,7 @@ export class SynchronousSession {
   /** Whether the loop waits for the next generation. It is undefined unless this trainer takes every step together with all others. */
   get paused(): boolean | undefined {
     const { rank, pause } = this.generation
-    if (this.waits !== undefined) return undefined
+    if (this.waits !== undefined || this.#init.run.folders?.awaitsOwner) return undefined
     return !this.plan.isLockstep || rank < 0 || this.#init.run.job.spec.joinsAtOnce ? undefined : pause.isReached
   }
 

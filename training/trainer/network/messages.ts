@@ -64,9 +64,10 @@ const filesStatusSchema = z.object({
   /** The step after which the script's files were last saved, and what had changed then. */
   savedStep: z.number(),
   saved: paths,
-  /** What the script has written since, what it keeps open and unfinished, and what it has written outside its project. */
+  /** What the script has written since, and what it keeps open and unfinished. */
   unsaved: paths,
   open: paths,
+  /** It is always empty. Release 0.9.0 needs the field. */
   outside: paths,
   /** The main trainer, and the latest steps to which the job may return. Release 0.9.0 sends none of the following. */
   trainer: z.string().optional(),

@@ -10,7 +10,7 @@
  * | `follow` | Any other trainer reaches `job.steps()`. | It applies that snapshot. |
  * | `lead` | The trainer becomes the main one. | It names what the previous one had not saved, and begins to take snapshots. |
  * | `yield` | The trainer stops being the main one in an asynchronous job. | It takes a last snapshot. |
- * | `outside` | The script has written outside its project. | The main trainer tells the others. |
+ * | `outside` | The script has written outside its project. | The main trainer claims the place (outside-owner.ts). |
  *
  * If the network splits during an asynchronous job, each side has a main trainer. When the sides meet again, the original ignores the other
  * side's snapshots, and its own next snapshot undoes their changes.
@@ -27,7 +27,7 @@ import { mkdir, rm } from 'node:fs/promises'
 import { dirname, isAbsolute, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
-import { InvalidParametersError, NotFoundError, orTimeout } from '../../../common/index.ts'
+import { CrashedError, InvalidParametersError, NotFoundError, orTimeout } from '../../../common/index.ts'
 import { type Difference, isLog, REMEMBERED_CHECKPOINTS, type SaveOptions, type WorkingFolder } from '../../../files/index.ts'
 import { hasUsualMode, listFolder, named, withLocalPaths } from '../../../files/projects/index.ts'
 import { originalNodeOf, RULES_FEATURE, SHARED_DISK_FINDING } from '../../../jobs/records.ts'
@@ -41,6 +41,7 @@ import type { Generation } from '../loops/generations-core.ts'
 import type { FilesStatus, SnapshotMessage } from '../network/messages.ts'
 import type { Peers } from '../network/peers.ts'
 import { describeAliases, isExact, MAX_NAMED, warningsAt } from './handover.ts'
+import { describeLack, describeRefusal, nodeOf, OutsideOwner } from './outside-owner.ts'
 import { type OutsideRole, ScriptFolder, type ScriptFolderInit } from './script-folder.ts'
 import { inodesOf, seesFilesOf } from './shared-disk.ts'
 
@@ -53,6 +54,7 @@ const REPEATED_ANNOUNCEMENTS = 32
 /** A trainer waits this long for its own script to end the step of a snapshot. That script may be waiting for the files itself. */
 const SAME_STEP_TIMEOUT_MS = 10_000
 const SAME_STEP_POLL_MS = 2
+const OWNER_POLL_MS = 250
 /** A stop waits this long for the script's `finally` blocks, threads and exit handlers. */
 const SETTLE_TIMEOUT_MS = 60_000
 /** The same limit for a job that continues later. A preemption waits only a minute for the checkpoint and the files. */
@@ -83,9 +85,11 @@ export class ScriptFiles implements ScriptFolders {
   readonly journal: string
   readonly outputDir: string
   readonly args: string[]
+  awaitsOwner = false
   readonly #init: ScriptFilesInit
   readonly #folder: ScriptFolder
   readonly #strategy: ExchangeStrategy
+  readonly #owner: OutsideOwner
   /** Whether what the script writes may become the job's. That is not so from its start until it is the main one. */
   #counts = false
   /** What the main trainer has last said of its files. */
@@ -121,6 +125,7 @@ export class ScriptFiles implements ScriptFolders {
     this.#init = init
     this.#folder = folder
     this.#strategy = strategyNamed(init.record.spec.strategy)
+    this.#owner = new OutsideOwner({ node: init.node, folder })
     this.cwd = folder.project.cwd
     this.journal = folder.project.journal
     this.outputDir = folder.outputDir
@@ -159,6 +164,7 @@ export class ScriptFiles implements ScriptFolders {
         return { role: await this.#folder.roleOutside(), submittedMs: this.#init.record.submitted, isAway: this.#folder.isAway }
       case 'check':
       case 'checkFailure':
+        await this.#owner.defer()
         return await this.#folder.check(call, call.action === 'checkFailure')
       case 'publish':
         this.#working.noteSteps()
@@ -196,6 +202,7 @@ export class ScriptFiles implements ScriptFolders {
       this.#working.isAuthoritative = this.#isFirstOriginal
       const difference = await this.#take({ step }).catch(error => this.#warnOfUnsaved(error) ?? null)
       const { id, archives } = this.#working.snapshot
+      await this.#claimOutside()
       if (difference || (waits && id !== '')) {
         // A small snapshot builds on the large ones before it, and waiting for its copy would put those ahead of the gradients.
         this.#mayBeUncopied = !waits && archives.some(({ bytes }) => bytes > MAX_AWAITED_BYTES)
@@ -251,6 +258,7 @@ export class ScriptFiles implements ScriptFolders {
 
   async copied(): Promise<void> {
     await this.#saves(() => {})
+    if (this.#counts) await this.#owner.flush()
     // A snapshot that cannot leave has been reported, or a later one has replaced it.
     if (this.#mayBeUncopied) await this.#working.replicate({ givesWay: true }).catch(() => {})
   }
@@ -260,9 +268,9 @@ export class ScriptFiles implements ScriptFolders {
   }
 
   warnBeforeReturn(step: number): void {
-    const { node, log } = this.#init
+    const { log } = this.#init
     const status = this.#status && { ...this.#status, open: [] }
-    const warnings = warningsAt({ step, node: node.peer, status, isSynchronous: true, growing: [], unfollowed: [] })
+    const warnings = warningsAt({ step, status, isSynchronous: true, growing: [], unfollowed: [] })
     if (warnings.length > 0) log('warn', warnings)
   }
 
@@ -282,6 +290,22 @@ export class ScriptFiles implements ScriptFolders {
     const { checkpoint = status.savedStep - 1, step = checkpoint + 1 } = missing[0] ?? {}
     const canReturn = newest === undefined || Number.parseInt(newest, 10) < step
     return { paths: [...new Set([...paths, ...status.saved, ...unsaved])], canReturn }
+  }
+
+  async awaitOwner({ members, isMain, signal }: Parameters<Required<ScriptFolders>['awaitOwner']>[0]): Promise<Error | undefined> {
+    const lack = await this.#owner.lack()
+    if (lack === undefined) return undefined
+    const isOwner = ({ slot }: { slot: string }) =>
+      slot === lack.slot || (nodeOf(slot) === nodeOf(lack.slot) && nodeOf(slot) !== this.#init.node.peer)
+    await this.#owner.defer()
+    if (members.some(isOwner) && lack.slot !== this.#init.node.slot)
+      return isMain ? new CrashedError(`${describeLack(lack)}, so the trainer there must stay the main one`) : undefined
+    if (isMain && (await this.#owner.isComing(lack)))
+      this.#init.log('info', [`${describeLack(lack)}, so the job waits for the trainer there`])
+    this.awaitsOwner = true
+    while (!signal.aborted && (await this.#owner.isComing(lack))) await sleep(OWNER_POLL_MS)
+    this.awaitsOwner = false
+    return isMain && !signal.aborted ? new InvalidParametersError(describeRefusal(lack)) : undefined
   }
 
   receivedStatus(status: FilesStatus): void {
@@ -413,13 +437,17 @@ export class ScriptFiles implements ScriptFolders {
   }
 
   /** Makes this trainer's script the one whose files count, and names what the previous one has taken with it. */
-  async #lead(call: FilesCall): Promise<{ refusal: string } | undefined> {
+  async #lead(call: FilesCall): Promise<{ refusal: string; staysOut?: boolean } | undefined> {
     const { node, log } = this.#init
+    const lack = await this.#owner.lack()
+    // The trainers of an asynchronous job do not vote on their main one, so the owner gets that role back only if this one leaves.
+    if (lack !== undefined)
+      return { refusal: describeRefusal(lack), staysOut: !this.#strategy.synchronous && (await this.#owner.isComing(lack)) }
     this.#isFirstOriginal = false
     await this.#working.journal.read()
     // A script does not wait for a file that it has open already.
     await this.update({ waits: [...this.#working.journal.held.values()].some(Boolean) || Boolean(this.#status?.open.length) })
-    const takeover = { step: call.step, node: node.peer, status: this.#status, isSynchronous: this.#strategy.synchronous }
+    const takeover = { step: call.step, status: this.#status, isSynchronous: this.#strategy.synchronous }
     // After a loss, what this script has written itself is newer than the snapshot.
     await this.#folder.follow(call, { linksOnly: !isExact(takeover) || this.#folder.isShared })
     await this.#working.update(this.#working.snapshot.id, { changes: 'overwrite' })
@@ -460,12 +488,15 @@ export class ScriptFiles implements ScriptFolders {
 
   async #reportOutside(): Promise<void> {
     await this.#working.journal.read()
-    if (this.#counts && this.#status !== undefined) this.#tell({ ...this.#status, ...this.#outside() })
+    if (!this.#counts || this.#status === undefined) return
+    this.#tell({ ...this.#status, inodes: inodesOf(this.#working.journal.outside.keys()) })
+    await this.#claimOutside()
   }
 
-  #outside(): Pick<FilesStatus, 'outside' | 'inodes'> {
-    const outside = this.#working.outside().slice(0, MAX_NAMED).map(this.#shown)
-    return { outside, inodes: inodesOf(this.#working.journal.outside.keys()) }
+  /** A trial's files are private, and the nodes of release 0.9.0 would not keep the main trainer. */
+  async #claimOutside(): Promise<void> {
+    const { spec, requires } = this.#init.record
+    if (!spec.privateFolder && requires?.includes(RULES_FEATURE)) await this.#owner.claim()
   }
 
   async #tellSaved(savedStep: number, difference: Difference | undefined, unsaved: string[]): Promise<void> {
@@ -480,7 +511,8 @@ export class ScriptFiles implements ScriptFolders {
       saved: some(saved),
       unsaved,
       open,
-      ...this.#outside(),
+      outside: [],
+      inodes: inodesOf(this.#working.journal.outside.keys()),
       checkpoints: this.#checkpoints
     })
   }

@@ -6,9 +6,8 @@ import type { FilesStatus } from '../network/messages.ts'
 export const MAX_NAMED = 40
 
 export interface Takeover {
-  /** The steps that the new main trainer's script has taken, and its node. */
+  /** The steps that the new main trainer's script has taken. */
   step: number
-  node: string
   /** It is absent if the job has started again from a checkpoint. */
   status: FilesStatus | undefined
   isSynchronous: boolean
@@ -26,7 +25,7 @@ export function isExact({ status, step, isSynchronous }: Pick<Takeover, 'status'
 }
 
 export function warningsAt(takeover: Takeover): string[] {
-  const { step, node, status, growing, unfollowed } = takeover
+  const { step, status, growing, unfollowed } = takeover
   const warnings: string[] = []
   const add = (paths: readonly string[], describe: (names: string) => string): void => {
     // Users know the write-ahead log of SQLite only by its database.
@@ -50,11 +49,6 @@ export function warningsAt(takeover: Takeover): string[] {
     [...(status?.open ?? []), ...unfollowed].filter(path => !takeover.continued?.includes(path)),
     names => `${names} was open when the main trainer changed, and lacks what the previous one wrote there`
   )
-  if (status !== undefined && status.node !== node)
-    add(
-      status.outside,
-      names => `the new main trainer on ${node} lacks what the script wrote outside the project on ${status.node}, in ${names}`
-    )
   return warnings
 }
 

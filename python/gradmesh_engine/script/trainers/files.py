@@ -138,6 +138,7 @@ class WatchedFiles(ScriptFiles):
                 # The logs have got the rows of the run that the job resumes.
                 self._held.move_to_ends()
             self._own_outside(is_first=self._stage == 1)
+            self._writes.outside.begin_steps()
 
     def before_code(self, step: int, is_main: bool, ends_stage: bool) -> None:
         self._left_behind.counts = is_main
@@ -160,11 +161,13 @@ class WatchedFiles(ScriptFiles):
         leads = is_main and self._part == 0
         if leads and not self._leads:
             if reply := self._call("lead", step):
-                raise UsageError(reply["refusal"])
+                raise (IneligibleNodeError if reply.get("staysOut") else UsageError)(reply["refusal"])
             if self._is_away:
                 self._left_behind.follow(is_main=True)
             self._own_outside()
             self._writes.forget()
+            self._writes.outside.begin_steps()
+            self._outside_reports = 0
             self._unsaved = set()
         if not self._leads:
             self._held.move_to_ends()

@@ -164,3 +164,49 @@ t.test('a job that would start again from a file that it has changed fails, and 
   const message = /before its first checkpoint.* total\.txt is not as the script first found it/
   t.match(await other.client.job(job), { state: 'failed', message }, (await b.run(`mesh logs ${job}`)).text)
 })
+
+const WRITES_OUTSIDE = `import os, pathlib, time, torch, gradmesh
+out = pathlib.Path.home() / "out"
+out.mkdir(exist_ok=True)
+log = open(out / "steps.log", "w", buffering=1)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(20):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(12, 4), 4)):
+        for x in step:
+            if job.step == 10 and os.path.exists("/tmp/crash"):
+                os.system("rm /tmp/crash")
+                os._exit(1)
+            if job.step > 10 and os.path.exists("/tmp/slow"):
+                time.sleep(1)
+            model(x).mean().backward()
+        optimizer.step()
+        if job.is_main:
+            print(job.step, file=log)
+    if job.is_main:
+        (out / "best.pt").write_text(str(epoch))
+`
+
+t.test('a job waits for the trainer that has its files outside the project, and names them if that is lost', { ...options }, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  const [, other] = await startMesh([a, b], ['--python'])
+  a.write({ 'project/train.py': WRITES_OUTSIDE })
+  await a.output([python, 'train.py'], { cwd: 'project', env: { PYTHONPATH } })
+  const expected = filesIn(a, '.')
+
+  await a.output('rm -r out && touch /tmp/crash')
+  const waited = await a.output('mesh train train.py --trainers 2 --wait --out run', { cwd: 'project' })
+  t.match(waited, /in \/home\/user\/out, so the job waits for the trainer there/)
+  t.same([filesIn(a, '.'), filesIn(b, '.')], [expected, []], waited)
+
+  await a.output('touch /tmp/slow')
+  const command = a.start('mesh train train.py --trainers 2 --wait --out second', { cwd: 'project' })
+  const [, job] = await command.waitFor(/job (\w+), results in/)
+  await until('the copy of a checkpoint', () => globSync(`jobs/${job}/checkpoints/*/*`, { cwd: other.stateDir }).length >= 2)
+  a.powerOff()
+  await until('the end of the job', async () => (await other.client.job(job)).finished !== undefined, 240_000)
+  const message = /in \/home\/user\/out, and no other trainer can continue those files/
+  t.match(await other.client.job(job), { state: 'failed', message }, (await b.run(`mesh logs ${job}`)).text)
+})

@@ -8,6 +8,7 @@ import { named } from '../../../../files/projects/index.ts'
 import type { GroupRecord } from '../../../../jobs/records.ts'
 import type { TrainingRun } from '../../run/run.ts'
 import type { SessionInit } from '../../session/session.ts'
+import type { Generation } from '../generations-core.ts'
 
 /** The code after a step, of which this trainer has skipped the main trainer's part. */
 interface SkippedCode {
@@ -33,6 +34,19 @@ export async function checkLostMain(init: SessionInit, group: GroupRecord): Prom
   const error = await findLoss(init, group)
   if (error === undefined) return
   init.run.folders?.warnBeforeReturn?.(group.resume.step)
+  init.reporter.failed(error)
+  throw error
+}
+
+/**
+ * Call it before {@link checkLostMain}, because no checkpoint brings back the files outside the project.
+ *
+ * @throws if this trainer is to be the main one, and lacks those
+ */
+export async function awaitOwnerOfFiles(init: SessionInit, { whole, signal }: Generation, isMain: boolean): Promise<void> {
+  const error = await init.run.folders?.awaitOwner?.({ members: whole.members, isMain, signal })
+  signal.throwIfAborted()
+  if (error === undefined) return
   init.reporter.failed(error)
   throw error
 }

@@ -6,7 +6,7 @@ import type { SessionInit } from '../../session/session.ts'
 import { BatchStatistics } from '../batch-statistics.ts'
 import type { SynchronousHooks, SynchronousHost } from '../hooks.ts'
 import { Agreement } from './agreement.ts'
-import { checkLostMain, skippedCode } from './lost-main.ts'
+import { awaitOwnerOfFiles, checkLostMain, skippedCode } from './lost-main.ts'
 import { seeksSlowly } from './read-ahead.ts'
 import { startFromFirstTrainer } from './start.ts'
 
@@ -55,7 +55,9 @@ export class SynchronousScript implements SynchronousHooks {
     const { evaluates } = this.#host.boundaries
     // The last files of a main trainer that has left may still be on their way.
     this.isBusy = true
-    await checkLostMain(this.#init, this.#host.generation.whole).finally(() => (this.isBusy = false))
+    await awaitOwnerOfFiles(this.#init, this.#host.generation, evaluates && (part?.index ?? 0) === 0)
+      .then(() => checkLostMain(this.#init, this.#host.generation.whole))
+      .finally(() => (this.isBusy = false))
     this.#host.generation.signal.throwIfAborted()
     this.#tellJoinersOfFiles()
     await Promise.all([this.statistics?.begin(), this.comparison?.begin()])
