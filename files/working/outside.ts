@@ -2,7 +2,7 @@
 import { existsSync, lstatSync, statfsSync } from 'node:fs'
 import { homedir, tmpdir } from 'node:os'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
-import { type Entry, entryOf, isPrivateName, type Journal, listFolder, named, type PrivateFolder } from '../projects/index.ts'
+import { type Entry, entryOf, hasUsualMode, isPrivateName, type Journal, listFolder, named, type PrivateFolder } from '../projects/index.ts'
 import { COARSE_TIME_MS } from '../projects/status.ts'
 import type { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
@@ -77,7 +77,9 @@ export async function findOutside(journal: Journal, folder: PrivateFolder, { onl
     const path = join('outside', file.slice([root, overlayOf(journal)].find(top => file.startsWith(`${top}/`))?.length))
     // An absolute link would lead to something else on the user's machine.
     const travels = entry.type === 'file' || (entry.type === 'link' && !isAbsolute(entry.target!))
-    if (travels && hasChangedSince(file, since)) found.set(file, { entry: { ...entry, path }, file, offset: 0 })
+    // The files of a private folder must not be readable in its copy.
+    if ((travels || (entry.type === 'folder' && !hasUsualMode(entry))) && hasChangedSince(file, since))
+      found.set(file, { entry: { ...entry, path }, file, offset: 0 })
   }
   // A folder may have been filled under another name, at any time since the first record.
   const since = Math.min(...[journal.named, journal.outside].map(noted => noted.values().next().value ?? Number.POSITIVE_INFINITY))
