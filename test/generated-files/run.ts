@@ -70,7 +70,9 @@ async function runAll(): Promise<void> {
 /** A script that writes outside its project may stop a job whose main trainer moves, so the others then get a job of their own. */
 function kindOf(script: Script): string {
   const scenarios = scenariosFor(script)
-  return `${scenarios} ${scenarios.some(name => SCENARIOS[name]!.movesMain) && script.folder.startsWith('../')}`
+  const isApart = scenarios.some(name => SCENARIOS[name]!.movesMain) && script.folder.startsWith('../')
+  // The files behind a link return to the submitter's disk, and the others do not.
+  return `${scenarios} ${isApart && (script.isLinked ? 'linked' : 'outside')}`
 }
 
 function report(findings: Findings): void {

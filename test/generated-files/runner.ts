@@ -77,7 +77,9 @@ export class Runner {
       return false
     }
     let actual = await readTree(lab.submitter, project)
-    if (lab.gate.lastHost === lab.other && scripts.every(({ folder }) => folder.startsWith('../'))) {
+    const { only, drained } = SCENARIOS[scenario]!.start ?? {}
+    const startsAway = only === 'other' || drained === 'submitter'
+    if (lab.gate.lastHost === lab.other && scripts.every(({ folder, isLinked }) => folder.startsWith('../') && (startsAway || !isLinked))) {
       await startFromOthersDisk(lab, project, scripts)
       before = await readTree(lab.plain, project)
       actual = withOutsideOf(await readTree(lab.other, project), actual, `runs/job-${run}`, scripts)
@@ -121,8 +123,12 @@ function withOutsideOf(others: Tree, submitters: Tree, out: string, scripts: Scr
     const copy = isLinked ? `${out}/project-files/${name}` : `${out}/outside-files${HOME}/${name}`
     if (!isLinked && !traits.includes('outside-relative')) continue
     const moved = (path: string) => (`${path}/`.startsWith(`${copy}/`) ? folder + path.slice(copy.length) : path)
-    for (const [path, entry] of submitters)
-      if (moved(path) !== path) tree.set(moved(path), entry.type === 'file' ? entry : { ...entry, content: moved(entry.content) })
+    for (const [path, entry] of submitters) {
+      if (moved(path) === path) continue
+      // The run's folder shares a large file with the node, so the names and holes are those of the file behind the link.
+      const { attributes } = (isLinked && submitters.get(moved(path))) || entry
+      tree.set(moved(path), { ...entry, attributes, content: entry.type === 'file' ? entry.content : moved(entry.content) })
+    }
   }
   return tree
 }
