@@ -31,6 +31,20 @@ from .trainers import Trainers
 _REPLICA = "<replica>"
 
 
+class _LightCall:
+    """Encloses a call that is too short for anything but counting it. A generator would take several times as long."""
+
+    def __init__(self, divider: Divider) -> None:
+        self._divider, self._outer = divider, divider.candidates
+
+    def __enter__(self) -> list[Any]:
+        self._divider.candidates = {}
+        return []
+
+    def __exit__(self, *_error: object) -> None:
+        self._divider.candidates = self._outer
+
+
 class Divider:
     def __init__(self, link: Link, trainers: int | None, has_local_batch_norm: bool) -> None:
         self._host = Host(link, Trainers(link), None if trainers is None else trainers - 1, has_local_batch_norm)
@@ -38,7 +52,7 @@ class Divider:
         self._models: dict[int, tuple[Model, dict[tuple[bool, bool, str], tuple[Site, Meter]]]] = {}
         self._keys = itertools.count()
         # Inside a call: the paths of the modules that may be divided on their own, by id.
-        self._candidates: dict[int, str] | None = None
+        self.candidates: dict[int, str] | None = None
         self._has_other_threads = False
         self._patches = contextlib.ExitStack()
         self._patches.enter_context(intercepting_calls(self))
@@ -67,7 +81,7 @@ class Divider:
         self._host.trainers.forget()
 
     def is_interested(self, module: nn.Module, method: str = "") -> bool:
-        if self._candidates is not None and id(module) not in self._candidates:
+        if self.candidates is not None and id(module) not in self.candidates:
             return False
         if current_backward_pass() is not None or active_traces or not isinstance(module, nn.Module):
             return False
@@ -78,18 +92,24 @@ class Divider:
             return bool(method) and len(module.device_ids) > 1
         return id(module) in self._models or next(module.parameters(), None) is not None
 
+    def calling(
+        self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], method: str = ""
+    ) -> contextlib.AbstractContextManager[list[Any]]:
+        own, kind = (module.module, _REPLICA) if isinstance(module, nn.DataParallel) else (module, method)
+        known = self._models.get(id(own))
+        found = known and known[1].get((own.training, torch.is_grad_enabled(), kind))
+        if found and self._host.forced is None and found[1].skips_call():
+            return _LightCall(self)
+        return self._calling(module, args, kwargs, method)
+
     @contextlib.contextmanager
-    def calling(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], method: str = "") -> Iterator[list[Any]]:
-        outer, wrapper = self._candidates, module if isinstance(module, nn.DataParallel) else None
+    def _calling(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], method: str) -> Iterator[list[Any]]:
+        outer, wrapper = self.candidates, module if isinstance(module, nn.DataParallel) else None
         model, site, meter = self._site_of(module, method) if wrapper is None else self._site_of(module := wrapper.module, _REPLICA)
-        self._candidates = {}
+        self.candidates = {}
         try:
             if meter.is_new():
                 self._methods.look_for_caller(module, is_inside_call=outer is not None)
-            # Such a call is too short for anything but counting it.
-            if self._host.forced is None and meter.skips_call():
-                yield []
-                return
             began, device = meter.begin(module)
             model.rhythm.expect(meter.calls_per_step * (1 if wrapper is None else len(wrapper.device_ids)))
             with model.noise.following(device) as precedent:
@@ -102,13 +122,13 @@ class Divider:
                     meter.calls_per_step = max(model.rhythm.lengths, default=meter.calls_per_step)
                 if method and wrapper is None and not result:
                     # The modules that it calls go on as they have before it was found.
-                    self._candidates = outer
+                    self.candidates = outer
                     if site.is_refused:
                         self._methods.give_up(type(module), method)
                         yield []
                         return
                 elif not result and site.is_refused and wrapper is None and without_compiler(module) is module:
-                    self._candidates = model.blocks_of(module)
+                    self.candidates = model.blocks_of(module)
                 with meter.counting(began, device, is_divided=bool(result), is_refused=site.is_refused):
                     # The report of the calls before this one has left by now.
                     self._host.link.own_seconds += own_seconds
@@ -116,7 +136,7 @@ class Divider:
                 if wrapper is None and meter.has_had_one_call():
                     site.examine_early(module, args, kwargs)
         finally:
-            self._candidates = outer
+            self.candidates = outer
 
     def _note_other_thread(self, module: nn.Module) -> None:
         if not self._has_other_threads and self._thread is not None and module.training and torch.is_grad_enabled():
@@ -125,13 +145,13 @@ class Divider:
 
     def _site_of(self, module: nn.Module, method: str) -> tuple[Model, Site, Meter]:
         if id(module) not in self._models:
-            name = (self._candidates or {}).get(id(module), type(without_compiler(module)).__name__)
+            name = (self.candidates or {}).get(id(module), type(without_compiler(module)).__name__)
             self._models[id(module)] = Model(next(self._keys), name), {}
             weakref.finalize(module, self._forget_model, id(module))
             for trainer in self._host.trainers.live():
                 trainer.announce_libraries()
         model, sites = self._models[id(module)]
-        model.name = (self._candidates or {}).get(id(module), model.name)
+        model.name = (self.candidates or {}).get(id(module), model.name)
         mode = module.training, torch.is_grad_enabled(), method
         if mode not in sites:
             purpose = ("training", "training mode without gradients", "evaluation mode with gradients", "evaluation")
@@ -155,7 +175,7 @@ class Divider:
 
     def _before_collection(self, phase: str, info: dict[str, int]) -> None:
         """Lets go of all modules before a full collection, which a script uses to free a model."""
-        if phase == "start" and info["generation"] == 2 and self._candidates is None and threading.get_ident() == self._thread:
+        if phase == "start" and info["generation"] == 2 and self.candidates is None and threading.get_ident() == self._thread:
             self._host.finished.clear()
             for model, _ in list(self._models.values()):
                 model.forget_state()
