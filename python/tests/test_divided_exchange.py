@@ -5,7 +5,8 @@ import pytest
 import torch
 from divided.harness import compare
 
-from gradmesh_engine.spread.exchange.gradients import Piece, packed
+from gradmesh_engine.spread.copies.buckets import BucketForm
+from gradmesh_engine.spread.exchange.gradients import Piece, gradient_pieces, gradients_in, packed, sum_of
 
 pytest.importorskip("cloudpickle")
 
@@ -102,6 +103,24 @@ def test_the_unused_rows_of_an_embedding_send_no_gradient(tmp_path):
     source = loop(during="x = torch.randint(80_000, (18,))", before="model[0] = nn.Embedding(80_000, 8); optimizer.add_param_group(NEW)")
     result = compare(tmp_path, source.replace("900", "8").replace("NEW", "{'params': model[0].parameters()}"), 2)
     assert result.whole == {} and result.received < 80_000 * 8 * 8 / 10
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
+def test_the_gradients_of_few_rows_are_added_without_the_others(dtype):
+    gradient = torch.zeros(4000, 64, dtype=dtype)
+    # The first piece has too many rows to leave any out.
+    gradient[:700], gradient[[1000, 2500, 3999]] = torch.randn(700, 64, dtype=dtype), 1
+    form = BucketForm(7, [0], piece_rows=1000, pieces=4)
+    found = gradients_in(form, [gradient], list(map(packed, gradient_pieces(form, [gradient]))), may_be_sparse=True)
+    assert found[0].values().shape == (1003, 64) and torch.equal(found[0].to_dense(), gradient)
+    assert torch.equal(sum_of(found, found)[0], 2 * gradient)
+
+
+@pytest.mark.parametrize("bit", [0, 15])
+def test_one_low_bit_keeps_a_gradient_in_float32(bit):
+    gradient = torch.randn(256, 200).bfloat16().float()
+    gradient.view(torch.int32)[-1, -1] |= 1 << bit
+    assert torch.equal(packed(Piece(7, 0, None, gradient.clone())).vector_for([gradient]), gradient.flatten())
 
 
 @pytest.mark.parametrize(("dtype", "share"), [(torch.bfloat16, 0.5), (torch.float16, 0.5), (torch.float32, 1)])

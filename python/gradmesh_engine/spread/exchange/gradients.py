@@ -15,6 +15,7 @@ from ..messages import GradientPiece, GradientsEnd, Request
 
 _MIN_PACKED_BYTES = 2**16
 _SAMPLED_VALUES = 64
+_COLUMNS = 128
 
 # Those of a bucket's tensors, in its order.
 Gradients = list[torch.Tensor | None]
@@ -55,9 +56,11 @@ def gradient_pieces(form: BucketForm, gradients: Gradients) -> Iterator[Piece]:
         yield Piece(form.id, number, members, values.view(-1, present[0].shape[1]) if is_matrix else values)
 
 
-def gradients_in(form: BucketForm, weights: Sequence[torch.Tensor], pieces: Sequence[Piece]) -> Gradients:
+def gradients_in(form: BucketForm, weights: Sequence[torch.Tensor], pieces: Sequence[Piece], may_be_sparse: bool = False) -> Gradients:
     """Puts all pieces of a bucket together. Raises `RuntimeError` if they do not fit its weights."""
     with unobserved():
+        if may_be_sparse and weights[0].is_cpu and 2 * sum(piece.rows is not None for piece in pieces) > len(pieces):
+            return [_sparse_gradient(form, weights[0], pieces)]
         if form.piece_rows:
             vectors = [piece.vector_for(members_of(form, weights, number)) for number, piece in enumerate(pieces)]
             return [torch.cat(vectors).view(weights[0].shape)]
@@ -69,8 +72,16 @@ def gradients_in(form: BucketForm, weights: Sequence[torch.Tensor], pieces: Sequ
         return [found.get(index) for index in range(len(weights))]
 
 
+def _sparse_gradient(form: BucketForm, weight: torch.Tensor, pieces: Sequence[Piece]) -> torch.Tensor:
+    """Saves a CPU from filling an embedding's unused rows with zeros, and adding those."""
+    rows = [torch.arange(len(piece.values), device="cpu") if piece.rows is None else piece.rows for piece in pieces]
+    indices = torch.cat([own + number * form.piece_rows for number, own in enumerate(rows)])
+    values = torch.cat([piece.values.to(weight.dtype) for piece in pieces])
+    return torch.sparse_coo_tensor(indices[None], values, weight.shape, device="cpu", check_invariants=True, is_coalesced=True)
+
+
 def sum_of(first: Gradients, second: Gradients) -> Gradients:
-    return [a if b is None else b if a is None else a + b for a, b in zip(first, second, strict=True)]
+    return [a if b is None else b if a is None else a.to_dense() + b for a, b in zip(first, second, strict=True)]
 
 
 def packed(piece: Piece) -> Piece:
@@ -79,16 +90,23 @@ def packed(piece: Piece) -> Piece:
     if values.nbytes < _MIN_PACKED_BYTES or rows is not None:
         return piece
     if values.ndim == 2 and 2 * int(values[:, 0].count_nonzero()) < len(values):
-        found = values.count_nonzero(1).nonzero()[:, 0]
+        found = values.view(torch.uint8).amax(1).nonzero()[:, 0]
         if 2 * len(found) < len(values):
             values, rows = values[found], found
     if values.dtype == torch.float32:
         sample = values.view(-1)[:_SAMPLED_VALUES]
         for dtype in (torch.bfloat16, torch.float16):
-            if torch.equal(sample.to(dtype).float(), sample) and torch.equal((narrow := values.to(dtype)).float(), values):
-                values = narrow
+            if _is_exact_in(dtype, sample) and _is_exact_in(dtype, values):
+                values = values.to(dtype)
                 break
     return piece._replace(values=values, rows=rows)
+
+
+def _is_exact_in(dtype: torch.dtype, values: torch.Tensor) -> bool:
+    if dtype == torch.bfloat16 and values.numel() > 0 and values.numel() % _COLUMNS == 0:
+        # It is the upper half of a float32. Finding the largest bytes takes a fifth of the time of a comparison.
+        return not values.view(-1, _COLUMNS).view(torch.uint8).amax(0).view(-1, 4)[:, :2].any()
+    return torch.equal(values.to(dtype).float(), values)
 
 
 class _Own(NamedTuple):

@@ -167,5 +167,5 @@ def add_all_to_grad(weights: Sequence[torch.Tensor], gradients: Sequence[torch.T
             terms.append(gradient)
         elif gradient is not None:
             with torch.inference_mode(False), torch.no_grad():
-                set_gradient(weight, torch.empty_like(weight).copy_(gradient))
+                set_gradient(weight, torch.empty_like(weight).copy_(gradient.to_dense()))
     add_all(targets, terms)

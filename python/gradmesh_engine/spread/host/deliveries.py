@@ -31,11 +31,12 @@ class Delivery:
         self._unconfirmed: dict[Bucket, torch.Tensor] = {}
         self._is_spoiled = False
 
-    def take(self, bucket: Bucket, may_confirm_later: bool = False) -> Gradients | None:
+    def take(self, bucket: Bucket, is_added: bool = False) -> Gradients | None:
         """Waits for a bucket's gradients. Returns None if the request has ended without them.
 
         Args:
-            may_confirm_later: Whether zeros may stand in for what a lane has spoiled. `confirm` then takes the bucket back.
+            is_added: Whether they are only added to `grad`. They may then be sparse, and zeros may stand in for what a lane has spoiled,
+                until `confirm` takes the bucket back.
         """
         request = self._request
         request.wait(self._patience_seconds, until=lambda: self._has_arrived(bucket))
@@ -47,14 +48,14 @@ class Delivery:
         pieces = [piece for piece, _ in arrivals]
         if flags := [piece.is_valid for piece in pieces if piece.is_valid is not None]:
             is_valid = torch.stack(flags).all()
-            if may_confirm_later:
+            if is_added:
                 self._unconfirmed[bucket] = is_valid
                 pieces = [piece._replace(values=piece.values.masked_fill_(~is_valid, 0)) for piece in pieces]
             elif not is_valid:
                 self._is_spoiled = True
                 return None
         try:
-            gradients = gradients_in(bucket.form, self._buckets[bucket], pieces) if pieces else None
+            gradients = gradients_in(bucket.form, self._buckets[bucket], pieces, is_added) if pieces else None
         except (RuntimeError, IndexError, ValueError) as error:
             if is_out_of_memory(error):
                 raise
