@@ -164,3 +164,12 @@ def test_texts_as_long_as_the_table_of_positions_are_trimmed(tmp_path):
     source = TEXTS.format(**DEFAULTS).replace("h = self.words(ids)", positions).replace("(2,)), 60)", "(2,)), 63)")
     result = compare(tmp_path, source)
     assert (result.lines, result.whole, result.trimmed) == ([], {}, 8)
+
+
+def test_a_trainer_is_judged_and_compared_without_a_second_copy_of_the_weights(tmp_path):
+    schedule = dict.fromkeys(range(4), "await trials")
+    result = run(tmp_path / "run", WEIGHTS.format(**PLAIN | {"steps": 4}), 1, schedule, is_forced=False)
+    assert result.lines == [] and result.whole.total() < 4
+    # The embedding counts for nothing, and the layer for half.
+    assert 0.5 < result.trained_bytes[0] / TABLE_BYTES < 0.55
+    assert 2 < result.sent / TABLE_BYTES < 3.5

@@ -63,6 +63,8 @@ class Run:
     trimmed: int
     # The latest report about calls that the link has got.
     last_calls: dict | None
+    # What the link has been told to expect in each direction, for each trainer.
+    trained_bytes: list[int]
 
 
 @contextlib.contextmanager
@@ -173,6 +175,7 @@ def run(
         report["steady"],
         report["trimmed"],
         report["lastCalls"],
+        report["trainedBytes"],
     )
 
 
@@ -236,6 +239,7 @@ def run_script(folder, pool, trainers, schedule, local_batch_norm, own_share, is
     report["ownRows"] = [message["parts"][0]["rows"] for message in messages if message.get("direction") == "forward"]
     report["steady"] = len(steady)
     report["lastCalls"] = next((message for message in reversed(messages) if message["type"] == "calls"), None)
+    report["trainedBytes"] = [message["trainedBytes"] for message in messages if message["type"] == "ready"]
     report["trimmed"] = sum("tokens" in message["parts"][0] for message in messages if message.get("direction") == "forward")
     for message in messages:
         if message["type"] == "calls" and message["calls"] > 0:

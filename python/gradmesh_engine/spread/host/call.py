@@ -195,7 +195,8 @@ class DividedCall:
             totals = {remote: request.answered_at - request.sent_at for remote, request in requests.items()}
             seconds = {remote: min(totals[remote], max(0.0, r.reply.seconds if r.reply else 0)) for remote, r in requests.items()}
             # The members of a chain wait for its slowest one, which is no cost of their links.
-            extra = max(0.0, max(totals.values()) - max(*seconds.values(), own_seconds if self.normalizes else 0))
+            moving = max(totals.values()) - max(request.held_seconds for request in requests.values())
+            extra = max(0.0, moving - max(*seconds.values(), own_seconds if self.normalizes else 0))
             # With batch normalization, all parts wait for each other.
             parts[0]["extraSeconds"] = extra if self.normalizes else 0
             parts += [

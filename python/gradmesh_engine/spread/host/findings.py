@@ -252,12 +252,15 @@ class Examination:
 
 def compare_values(call: DividedCall, rule: Rule) -> None:
     """Raises `Doubt` unless a trainer's copy gives the script's values for a few rows. That finds state which the snapshot has missed."""
-    shipment, trainer = call.shipment, call.remotes[0].trainer
-    rows = min(_PROBED_ROWS, sum(call.sizes))
-    inputs, _ = cut(list(map(fetched, shipment.arguments.tensors)), call.layout, [rows, sum(call.sizes) - rows])
+    shipment, remote = call.shipment, call.remotes[0]
+    trainer, rows = remote.trainer, min(_PROBED_ROWS, sum(call.sizes))
+    # What it has got in place of some weights serves only its own rows.
+    has_weights = bool(remote.substitutes) and call.sizes[remote.index] >= rows
+    given, size = (remote.inputs, call.sizes[remote.index]) if has_weights else (shipment.arguments.tensors, sum(call.sizes))
+    inputs, _ = cut(list(map(fetched, given)), call.layout, [rows, size - rows])
     # Unlike devices have been compared in the trial, with all rows.
     if trainer.environment == environment_of(call.device):
-        request = shipment.send(trainer, functools.partial(Probe, rows=rows), inputs, 0)
+        request = shipment.send(trainer, functools.partial(Probe, rows=rows), inputs, 0, loads=[] if has_weights else None)
         own = _own_values(call, inputs, rows)
         request.result(NoneType, call.patience_seconds())
         if not _are_close(request.tensors, own, rule.tolerance):

@@ -32,6 +32,12 @@ class Savings(NamedTuple):
     def allows(self, used: Savings) -> bool:
         return used.casts <= self.casts and used.lookups <= self.lookups
 
+    def trained_bytes(self, weights: Sequence[torch.Tensor]) -> int:
+        """Estimates what crosses a link in each direction. The gradient of a cast has 16 bits too, and that of a table has few rows."""
+        tables = {place for place, *_ in self.lookups}
+        trained = ((place, weight) for place, weight in enumerate(weights) if weight.requires_grad and place not in tables)
+        return sum(2 * weight.numel() if place in self.casts else weight.nbytes for place, weight in trained)
+
 
 class Cargo:
     """What one chain gets of the weights in a forward pass."""

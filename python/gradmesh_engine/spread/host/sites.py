@@ -36,6 +36,7 @@ from .noise import Division, NoiseLostError, Precedent
 from .outputs import Outputs
 from .repeats import compute_parts_here
 from .rules import Agreement
+from .savings import Savings
 from .trainers import RemoteTrainer, Request, TrainerLostError
 from .trimming import Trim, plan_trim
 
@@ -160,7 +161,7 @@ class Site:
     def _carry_out(self, attempt: _Attempt, is_over: bool = False) -> list[Any]:
         finding = attempt.finding
         while finding.examination is None or self._conclude(finding):
-            trainers = self._free_trainers(attempt.subject)
+            trainers = self._free_trainers(attempt)
             action = next_action(self._situation(attempt, list(trainers.values())))
             if isinstance(action, Examine):
                 self._note_trial()
@@ -344,9 +345,9 @@ class Site:
         template = finding.templates.take(variant_of(summaries, call.sizes))
         return template and (template.part, Agreement.of(call, template.rule, summaries))
 
-    def _free_trainers(self, subject: Subject) -> dict[str, RemoteTrainer]:
+    def _free_trainers(self, attempt: _Attempt) -> dict[str, RemoteTrainer]:
         trainers, forced = self._host.live_trainers(), self._host.forced
-        self._take_measurements(subject)
+        self._take_measurements(attempt.subject, attempt.finding.savings)
         self._measured.intersection_update(trainers)
         fit = [trainer for trainer in trainers if self._model.key not in trainer.unfit]
         return {trainer.id: trainer for trainer in fit[:forced] if forced is not None or not trainer.is_examining()}
@@ -373,7 +374,7 @@ class Site:
         self._note_refusal(False)
         return True
 
-    def _take_measurements(self, subject: Subject) -> None:
+    def _take_measurements(self, subject: Subject, savings: Savings) -> None:
         """Tells the link about each trainer that has answered its first request, and how fast its connection was."""
         for request in [request for request in self._warming if request.is_done]:
             trainer, copies = request.trainer, self._warming.pop(request)
@@ -386,7 +387,7 @@ class Site:
                 self._host.tell(f"{trainer.name} takes no part in {self._model.name}: {doubt}")
                 continue
             self._measured.add(trainer)
-            trained = sum(tensor.nbytes for tensor in subject.state.tensors if tensor.requires_grad) if subject.modes.grad else 0
+            trained = savings.trained_bytes(subject.state.tensors) if subject.modes.grad else 0
             # That request has taken the sockets, which say nothing about a lane.
             seconds = 0.0 if may_have_lane(None, trainer, subject.device) else float(request.reply.waiting_seconds)
             transfer = {"bytes": copies * request.size, "seconds": seconds, "trainedBytes": trained}

@@ -55,6 +55,8 @@ class Request:
     size: int = 0
     sent_at: float = field(default_factory=time.perf_counter)
     answered_at: float = 0.0
+    # How long its gradients have waited for the script's own backward pass, which is no cost of the link.
+    held_seconds: float = 0.0
     is_done: bool = False
     reply: Reply | None = None
     tensors: list[torch.Tensor] = field(default_factory=list)
@@ -293,7 +295,9 @@ class RemoteTrainer:
         with self.waiting.changed:
             request.gradients.setdefault(arrival.piece.bucket, []).append(arrival)
             self.waiting.changed.notify_all()
+            began = time.perf_counter()
             self.waiting.changed.wait_for(lambda: self.waiting.waiters or self.is_lost or has_room())
+            request.held_seconds += time.perf_counter() - began
 
     def _receive_shards(self, frame: Frame, shards: list[Shard | None]) -> None:
         # The script may have dropped one meanwhile, but not while it fetches through the lane.
