@@ -25,6 +25,28 @@ def test_a_script_needs_no_room_for_a_second_copy_of_its_gradients(tmp_path):
     assert (result.lines, result.whole) == ([], {})
 
 
+@pytest.mark.parametrize("is_tuned", [False, True])
+def test_a_script_keeps_the_memory_of_its_activations_unless_its_user_has_chosen(tmp_path, monkeypatch, is_tuned):
+    source = r"""
+    import ctypes, resource
+    # The default rises with what the test's process has freed.
+    ctypes.CDLL(None).mallopt(-3, 2**17)
+    model = nn.Sequential(nn.Linear(4, 1024), nn.Tanh(), nn.Linear(1024, 1))
+    faults = []
+    for step in range(16):
+        model(torch.randn(1024, 4)).sum().backward()
+        faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt)
+    print(min(b - a for a, b in zip(faults, faults[1:])))
+    """
+    for name in ("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "GLIBC_TUNABLES"):
+        monkeypatch.delenv(name, raising=False)
+    if is_tuned:
+        monkeypatch.setenv("MALLOC_TRIM_THRESHOLD_", "131072")
+    result = run(tmp_path / "run", source, 1)
+    # One activation of the script's part has 1,024 pages.
+    assert result.whole == {} and (int(result.printed) >= 1024) == is_tuned
+
+
 def with_room_for(rows):
     """Returns what makes a trainer run out of memory with more rows."""
 

@@ -1,12 +1,18 @@
-"""Says how much memory the script's process can still take, beyond the most that it has used so far."""
+"""Says how much memory the script's process can still take, beyond the most that it has used so far, and uses some of that for speed."""
 
 import contextlib
+import ctypes
+import functools
+import os
 import re
 import resource
 from collections.abc import Iterator
 from pathlib import Path
 
 import torch
+
+# The parameters of glibc's `mallopt`, with the values that training/engines/pytorch/process.ts gives the trainers.
+_TRIM_THRESHOLD, _MMAP_THRESHOLD = (-1, 2**31 - 1), (-3, 2**25)
 
 
 def spare_bytes(device: torch.device) -> int:
@@ -19,6 +25,16 @@ def spare_bytes(device: torch.device) -> int:
         most = resource.getrlimit(limit)[0]
         spare += [] if most == resource.RLIM_INFINITY else [most - sizes[used]]
     return min(spare) - (sizes["VmHWM"] - sizes["VmRSS"])
+
+
+@functools.cache
+def keep_freed_memory() -> None:
+    """Saves the page faults of each step's activations, for which the trainers would wait. The process must have room to double."""
+    is_tuned = os.environ.keys() & {"MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "GLIBC_TUNABLES"}
+    has_room = spare_bytes(torch.device("cpu")) > 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    if has_room and not is_tuned and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
+        mallopt(*_TRIM_THRESHOLD)
+        mallopt(*_MMAP_THRESHOLD)
 
 
 def _spare_in_cgroups() -> Iterator[int]:

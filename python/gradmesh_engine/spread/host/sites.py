@@ -31,6 +31,7 @@ from .deferred import Deferred, allow_as_data, fetched, values_of
 from .findings import Examination, Finding, compare_values, variant_of
 from .host import Host
 from .link import Plan
+from .memory import keep_freed_memory
 from .models import Model, Shipment, flags_of
 from .noise import Division, NoiseLostError, Precedent
 from .outputs import Outputs
@@ -244,6 +245,8 @@ class Site:
             finished=host.finish,
         )
         host.release_finished()
+        if attempt.subject.device.type == "cpu":
+            keep_freed_memory()
         trim = self._trim_for(attempt, [own_rows, *rows.values()])
         if trim is None:
             deferred = finding.deferral.take()
