@@ -95,7 +95,9 @@ const MAX_TAKEN = 1024
 export function deadlock(name: string, chain: readonly string[], busy: readonly string[], ending: boolean): DeadlockError | undefined {
   if (busy.some(link => chain.includes(link))) {
     const path = chain.map(link => link.split('\n')[0]).join(' > ')
-    return new DeadlockError(`${name} is called by a chain that it is waiting for (${path}): define it as reentrant`)
+    return new DeadlockError(
+      `${name} is called by a chain that it is waiting for (${path}): avoid that call, or in TypeScript define it as reentrant`
+    )
   }
   if (!ending || !chain.some(link => link.startsWith(`${name}\n`))) return undefined
   return new DeadlockError(`${name} is ending and is waiting for this call chain: call it after it has ended`)

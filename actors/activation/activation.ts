@@ -276,7 +276,7 @@ export class Activation {
     if (!outgoing?.size) return undefined
     const waits = `${this.#name} is waiting for ${outgoing.describe()}`
     if (turn.running !== undefined || !outgoing.reach(turn.call.chain ?? [])) return waits
-    const cycle = `${waits}, so the actors wait for each other; define one as reentrant, or let only one of them call the other`
+    const cycle = `${waits}, so the actors wait for each other; let only one call the other, or in TypeScript define one as reentrant`
     logger.warn(`the call from ${turn.call.caller} to ${turn.what} timed out: ${cycle}`)
     return cycle
   }
