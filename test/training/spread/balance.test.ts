@@ -249,3 +249,16 @@ t.test('the link is charged once for the calls of a step', async t => {
   }
   t.same([1, 8].map(isDivided), [false, true])
 })
+
+t.test('a link that needs most of a whole call for the gradients alone is not tried', async t => {
+  const isDivided = (seconds: number): boolean => {
+    const balance = new Balance(false)
+    balance.addTrainer('a', 'a')
+    balance.take({ type: 'site', site: 0, name: 'Net', trains: true, gpu: null })
+    const whole = { calls: 1, callsPerStep: 1, isDivided: false, isRefused: false, seconds: 0.3, forwardSeconds: 0.1 }
+    for (let call = 0; call < 3; call++) balance.take({ type: 'calls', site: 0, ...whole })
+    const advice = balance.take({ type: 'ready', site: 0, trainer: 'a', bytes: 1e8, seconds, trainedBytes: 1e8 })
+    return advice.some(each => each.type === 'plan' && each.shares !== undefined)
+  }
+  t.same([0.1, 0.22].map(isDivided), [true, false])
+})

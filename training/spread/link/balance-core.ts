@@ -328,7 +328,9 @@ function trainerCosts(site: Site, trainer: string): Costs {
   const { forward, backward } = ownCosts(site)
   const transfer = 2 * LATENCY_SECONDS + site.transfers.get(trainer)! / site.callsPerStep
   const back = backward.perBatch > 0 ? transfer / 2 : 0
-  return measuredCosts(site, trainer) ?? { forward: { ...forward, fixed: transfer - back }, backward: { ...backward, fixed: back } }
+  // However few rows the trainer has, all gradients must cross.
+  const estimate = { forward: { ...forward, fixed: transfer - back }, backward: { ...backward, fixed: back, floor: 2 * back } }
+  return measuredCosts(site, trainer) ?? estimate
 }
 
 /** One pass is not enough, because the first is slower. A link counts with its best time, because other traffic only delays it. */
