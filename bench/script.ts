@@ -6,7 +6,7 @@
  *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained,tutorial,encoder,encoder-bf16,resnet18]
  *                           [--systems alone,torchrun,gradmesh,gradmesh-own-results,one-trainer,gradmesh-unsorted,alone-grouped,torchrun-grouped]
  *                           [--programs own-gpt,own-gpt-accumulating,own-resnet18,own-lora,own-mlp,own-simulated,narrow-gpt2,narrow-resnet50]
- *                           [--programs own-unet,own-lora-outside,own-encoder,own-bf16]
+ *                           [--programs own-unet,own-lora-outside,own-encoder,own-bf16,own-bf16-long]
  *                           [--systems alone,torchrun,mesh-python,torchrun-grouped,torchrun-bf16-hook]
  *                           [--repeats 3] [--steps N] [--megabits N] [--model NAME] [--cold-only]
  *
@@ -32,6 +32,7 @@ const MINI_LM = 'sentence-transformers/all-MiniLM-L6-v2'
 const ENCODER = { file: 'encoder.py', steps: 40, model: MINI_LM, megabits: 1000, pads: true }
 /** The programs in these files have no port to `attach`, so they run only under the systems that are listed with them. */
 const [OWN_LOOP, OWN_TUNING] = ['own_loop.py', 'own_fine_tuning.py']
+const AUTOCAST = { file: OWN_TUNING, steps: 40, model: 'distilbert/distilbert-base-uncased', megabits: 1000 }
 const OWN_SYSTEMS: Record<string, System[]> = {
   [OWN_LOOP]: ['alone', 'torchrun', 'mesh-python'],
   [OWN_TUNING]: ['alone', 'torchrun', 'mesh-python', 'torchrun-grouped', 'torchrun-bf16-hook']
@@ -52,7 +53,8 @@ const PROGRAMS: Record<string, Program> = {
   'own-unet': { file: OWN_LOOP, steps: 50, args: ['unet'] },
   'own-lora-outside': { file: OWN_LOOP, steps: 30, args: ['lora-outside'], model: 'distilbert/distilgpt2', megabits: 1000 },
   'own-encoder': { ...ENCODER, file: OWN_TUNING, args: ['unequal'] },
-  'own-bf16': { file: OWN_TUNING, steps: 40, args: ['bf16'], model: 'distilbert/distilbert-base-uncased', megabits: 1000 },
+  'own-bf16': { ...AUTOCAST, args: ['bf16'] },
+  'own-bf16-long': { ...AUTOCAST, args: ['bf16-long'] },
   'narrow-gpt2': { file: OWN_LOOP, steps: 400, args: ['narrow-gpt2'], flags: ['--trainers', '2'] },
   'narrow-resnet50': { file: OWN_LOOP, steps: 400, args: ['narrow-resnet50'], flags: ['--trainers', '2', '--local-batch-norm'] },
   'own-mlp': { file: OWN_LOOP, steps: 40_000, args: ['mlp'] },

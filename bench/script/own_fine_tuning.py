@@ -1,8 +1,8 @@
 """A hand-written loop that fine-tunes a pretrained encoder to tell the topic of a paragraph of Python's manual.
 
-usage: own_fine_tuning.py STEPS unequal|bf16
+usage: own_fine_tuning.py STEPS unequal|bf16|bf16-long
 
-With `bf16`, it runs under autocast, and all texts have one length. Under torchrun, it is ported to DistributedDataParallel.
+With the last two, it runs under autocast, and all texts have one length. Under torchrun, it is ported to DistributedDataParallel.
 """
 
 import itertools
@@ -18,8 +18,8 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer, set_
 from clock import RANKS, mark
 from fast_bfloat16 import FastBfloat16
 
-steps, has_autocast, system = int(sys.argv[1]), sys.argv[2] == "bf16", os.environ["BENCHMARK_SYSTEM"]
-rows, tokens, least_words = (16, 32, 32) if has_autocast else (32, 128, 5)
+steps, has_autocast, system = int(sys.argv[1]), sys.argv[2].startswith("bf16"), os.environ["BENCHMARK_SYSTEM"]
+rows, tokens, least_words = {"unequal": (32, 128, 5), "bf16": (16, 32, 32), "bf16-long": (32, 64, 64)}[sys.argv[2]]
 
 set_seed(0)
 tokenizer = AutoTokenizer.from_pretrained(os.environ["BENCHMARK_MODEL"])
