@@ -224,3 +224,13 @@ def test_the_metrics_of_training_cover_all_samples_and_pass_once_through_an_over
     result, warnings = train_through_churn(lambda: run("job"))
     assert_like_stock(result, run("stock"))
     assert warnings == []
+
+
+@pytest.mark.parametrize("accumulation", [1, 2])
+def test_later_epochs_have_lightning_s_order_if_the_last_batch_is_full(tmp_path, accumulation):
+    def options():
+        return {"accumulate_grad_batches": accumulation}
+
+    with LocalJob(lambda: fit(tmp_path / "job", False, options, count=40), 2) as job:
+        job.run(7).kill()
+        assert_like_stock(job.finish(), fit(tmp_path / "stock", True, options, count=40))

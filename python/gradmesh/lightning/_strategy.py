@@ -314,7 +314,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             limits["max_batches"] = batches * (ranks or 1) if batches < self.__batches else None
         elif batches < self.__batches or not has_length(self.__loader):
             limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
-        layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
+        layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, stops_at_length=True, **limits)
         layout = dataclasses.replace(layout, may_sync_batch_norm=self.__accumulation == 1)
         # Hooks expect the rows of a batch and of its outputs in the loader's order.
         layout = dataclasses.replace(layout, may_pick=not self.__hooked.has_hooks, may_sort=not self.__outputs.are_read)

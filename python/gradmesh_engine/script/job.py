@@ -638,7 +638,7 @@ class Job:
             self.runner.leave_out(loop.step, loop.samples)
         elif loop.step is not None and not loop.step.is_complete:
             raise UsageError(_UNFINISHED_STEP)
-        # A framework reads ahead, and so has reached the end of its loader in the last step.
+        # A framework reads ahead unless its layout says otherwise, and so has reached the end of its loader in the last step.
         loop.samples.is_left_by_break = loop.step is not None and self._state.attached.framework is None
         loop.samples.end_epoch(loop.epoch, goes_on=self._state.position.epoch > loop.epoch or not self._is_over)
         self._state.reading.leave(loop.samples.data_loader)

@@ -101,9 +101,12 @@ class IndexedSamples(Samples):
             return
         taken = (self._step // self.layout.phases + 1) * self.layout.batches
         is_plain = self._is_stock and self.data_loader.num_workers == 0 and self.layout.first_step == 0
-        is_unfinished = self._step + 1 < self.size.steps or (self.is_left_by_break and self.loader is self.data_loader)
+        is_left = (self.is_left_by_break or self.layout.stops_at_length) and self.loader is self.data_loader
+        is_unfinished = self._step + 1 < self.size.steps or is_left
         if is_plain and is_unfinished and self.size.count <= CHUNK_SAMPLES:
             # A `RandomSampler` draws once more at its end, which a loop with `break` does not reach.
+            if self.layout.steps_per_epoch is None:
+                taken = min(taken, _length_of(self.data_loader.batch_sampler))
             self._randomness.end_epoch(self.data_loader, epoch, self._draw(epoch, taken))
             return
         if not goes_on:

@@ -58,6 +58,8 @@ class StepLayout:
     shrinks_short_step: bool = False
     # An epoch has only this many of the batches of a loader with a sampler.
     max_batches: int | None = None
+    # Whether the framework stops at the loader's length, without asking for another batch.
+    stops_at_length: bool = False
     # A batch is cut only between groups of this many samples.
     group_size: int = 1
     # The number of consecutive steps that have the same samples.
