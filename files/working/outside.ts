@@ -1,14 +1,17 @@
 /** Finds the results that a script has written outside its project. A snapshot has those that return to the user as `outside/PATH`. */
-import { existsSync, lstatSync, statfsSync } from 'node:fs'
+import { existsSync, lstatSync, readdirSync, statfsSync } from 'node:fs'
 import { homedir, tmpdir } from 'node:os'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { type Entry, entryOf, hasUsualMode, isPrivateName, type Journal, listFolder, named, type PrivateFolder } from '../projects/index.ts'
+import { ifReachable } from '../projects/listing.ts'
 import { COARSE_TIME_MS } from '../projects/status.ts'
 import type { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
 
 /** The types that `statfs` reports for NFS, SMB, Lustre, GPFS, Ceph and BeeGFS. Files there outlast their machine. */
 const NETWORK_FILE_SYSTEMS = new Set([0x6969, 0xff534d42, 0xfe534d42, 0x0bd00bd0, 0x47504653, 0x00c36400, 0x19830326])
+/** A changed folder with more entries is not searched to its end, and counts as having results. */
+const MAX_SEARCHED_ENTRIES = 1000
 
 /** A file or folder outside the project that an attached script has changed since its start-up. */
 export interface OutsidePlace {
@@ -44,7 +47,8 @@ function changedPlaces(journal: Journal, { root, project }: PrivateFolder): Map<
   const files = [...journal.outside.keys()].filter(file => {
     const entry = entryOf(file)
     const hasChanged = entry !== undefined && entry.modified > since && (entry.type !== 'file' || entry.bytes > 0)
-    return (hasChanged || (entry !== undefined && journal.growing.has(file))) && isResult(file) && !isOnNetwork(file)
+    const counts = (hasChanged || (entry !== undefined && journal.growing.has(file))) && isResult(file) && !isOnNetwork(file)
+    return counts && (entry?.type !== 'folder' || hasResults(file, since))
   })
   const general = ['/', homedir(), tmpdir(), '/tmp', dirname(project)].flatMap(path => [path, resolve(root + path)])
   const placeOf = (file: string): string => (general.includes(dirname(file)) || entryOf(file)?.type === 'folder' ? file : dirname(file))
@@ -53,6 +57,19 @@ function changedPlaces(journal: Journal, { root, project }: PrivateFolder): Map<
   const outermost = (path: string, found = path): string =>
     path === '/' ? found : outermost(dirname(path), places.has(path) ? path : found)
   return Map.groupBy(files, file => outermost(own.get(file)!))
+}
+
+/** Whether a folder has a file that has changed after a time. Its own time also changes if the script removes a scratch file there. */
+function hasResults(folder: string, since: number): boolean {
+  const paths = [folder]
+  for (const path of paths) {
+    const status = ifReachable(() => lstatSync(path, { throwIfNoEntry: false }))
+    if (status === undefined || !isResult(path)) continue
+    if (status.isDirectory()) for (const name of ifReachable(() => readdirSync(path)) ?? []) paths.push(join(path, name))
+    else if (status.size > 0 && status.ctimeMs > since) return true
+    if (paths.length > MAX_SEARCHED_ENTRIES) return true
+  }
+  return false
 }
 
 /** Returns the noted paths that return from another machine: those that an argument names, and all in the places that have changed. */

@@ -107,6 +107,17 @@ log.close()
     assert run(tmp_path, code, "follower") == ("best\nbetter []\n", encoded(files))
 
 
+def test_the_folder_of_a_temporary_file_is_no_result(tmp_path):
+    code = """
+for folder in (None, out):
+    tempfile.NamedTemporaryFile(dir=folder).close()
+    tempfile.TemporaryFile(dir=folder).close()
+os.utime(tempfile.gettempdir())
+print([path for path in writes.journal.paths("outside") if os.path.exists(path)])
+"""
+    assert run(tmp_path, f"overlay.close(is_first=True){code}", "follower") == ("[]\n", encoded(EARLIER))
+
+
 def test_a_file_that_is_open_for_updates_does_not_continue_in_that_of_the_job(tmp_path):
     code = "file = open(out / 'model.pt', 'w+b'); overlay.settle(); print(*map(os.path.basename, overlay.close(is_first=False)))"
     assert run(tmp_path, code, "follower") == ("model.pt\n", encoded(EARLIER))

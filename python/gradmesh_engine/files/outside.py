@@ -75,7 +75,7 @@ class OutsideWrites:
 
     def _may_be_result(self, path: str) -> bool:
         is_private = path.startswith(self._journal.root + os.sep)
-        if not is_private and path.startswith((self._temporary, self._journal.folder, "/proc/", "/sys/", os.devnull)):
+        if not is_private and os.path.join(path, "").startswith((self._temporary, self._journal.folder, "/proc/", "/sys/", os.devnull)):
             return False
         place = self._place_of(path)
         leads_to_place = any(other.startswith(path + os.sep) for other in self.named)

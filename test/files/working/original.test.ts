@@ -322,3 +322,18 @@ t.test('git names the same commit and branch on a machine without the repository
   for (const args of ['rev-parse HEAD', 'rev-parse --short HEAD', 'rev-parse --abbrev-ref HEAD'])
     t.equal(git(cwd, args), git(project, args))
 })
+
+t.test('a folder outside the project ties the job to its machine only while it has a result', async t => {
+  const { root, node, tick } = await submit(t)
+  const a = await node('a', HOME)
+  const { working } = a
+  const scratch = join(realpathSync(root), 'elsewhere/scratch')
+  mkdirSync(join(scratch, 'empty'), { recursive: true })
+  working.journal.add('outside', scratch, Date.now())
+  working.journal.add('stepping', a.root, statSync(scratch).ctimeMs)
+  await tick()
+  write(scratch, 'native.bin', 'result')
+  t.match(working.outsidePlaces(), [{ path: scratch }])
+  rmSync(join(scratch, 'native.bin'))
+  t.same(working.outsidePlaces(), [])
+})

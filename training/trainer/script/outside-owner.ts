@@ -130,7 +130,7 @@ export function describeLack({ slot, paths }: Lack): string {
 export function describeRefusal(lack: Lack): string {
   return (
     `${describeLack(lack)}, and no other trainer can continue those files; ` +
-    'write them in the project, or on a disk that all machines share'
+    'write them in the project or on a disk that all machines share, or put a file CACHEDIR.TAG into a folder of scratch files'
   )
 }
 
