@@ -107,6 +107,43 @@ log.close()
     assert run(tmp_path, code, "follower") == ("best\nbetter []\n", encoded(files))
 
 
+@pytest.mark.parametrize(
+    "start",
+    [
+        "log = open(path, 'w'); log.write('header\\n')",
+        "log = open(path, 'w+'); log.write('another header\\n')",
+        "path.write_text('header\\n')",
+        "shutil.rmtree(out); out.mkdir(); log = open(path, 'a'); log.write('header\\n')",
+        "log = open(path, 'a')",
+    ],
+)
+def test_a_resumed_script_leaves_the_log_of_plain_python_without_a_stop(tmp_path, start):
+    code = f"""
+path, log = out / "log.csv", None
+{start}
+(out / "model.pt").write_text("new")
+assert overlay.close(is_first=True, resumes=True) == []
+with log or open(path, "a") as file:
+    file.write("2\\n")
+"""
+    plain = "with open(out / 'log.csv', 'w') as log: log.write('header\\n1\\n2\\n'); (out / 'model.pt').write_text('new')"
+    assert run(tmp_path, code, "follower") == run(tmp_path, plain, "plain")
+
+
+def test_a_resumed_script_keeps_what_it_appends_at_its_start_and_the_rows_that_it_cannot_continue(tmp_path):
+    code = """
+with open(out / "log.csv", "a") as log:
+    log.write("start\\n")
+main("echo other >> log.csv")
+stream = open(out / "model.pt", "wb")
+overlay.close(is_first=True, resumes=True)
+stream.write(b"new")
+stream.close()
+"""
+    files = EARLIER | {"log.csv": "header\n1\nother\nstart\n", "model.pt": "new", "model.pt.before-resume": "finished"}
+    assert run(tmp_path, code, "follower") == ("", encoded(files))
+
+
 def test_the_folder_of_a_temporary_file_is_no_result(tmp_path):
     code = """
 for folder in (None, out):

@@ -6,6 +6,8 @@ sees its own changes on top of the real files. compat/redirection.py sends Pytho
 
 The overlay has three moments. `settle` ends the start-up, after which the job's files show through again. `keep_prepared` leaves
 downloads on the machine. `close` makes the private files real, because this trainer has become the main one.
+
+A job that resumes a run starts in an overlay on every machine, so that its start-up cannot empty that run's logs or delete its results.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import io
 import logging
 import math
 import os
@@ -44,6 +47,10 @@ _MAX_LINKS = 40
 _MAX_LENT_ENTRIES = 1000
 # A link there may lead to a pipe or to a file without a name.
 _OF_KERNEL = ("/proc/", "/dev/")
+# `isLog` in files/snapshots/logs.ts knows the same names.
+_LOG = re.compile(r"/events\.out\.tfevents[^/]*$|\.(log|out|err|wandb)$|/(logs?|metrics)\.(txt|csv|jsonl)$")
+_TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".txt")
+_DATABASE_SUFFIXES = ("", "-wal", "-shm", "-journal")
 # The patches of this function would make each path much slower to resolve.
 _readlink = os.readlink
 # errors.py has the same logger, but imports PyTorch.
@@ -72,6 +79,8 @@ class Overlay:
         # The paths that the script has removed. Each is hidden while the real one has not changed after that time.
         self._removed: dict[str, float] = {}
         self._files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
+        # The real files whose private version has begun as a copy. Each has its size at that time if the script has only appended to it.
+        self._copies: dict[str, int | None] = {}
         self._shared: set[str] = set()
         # The folders that the script has made, or has tried to make.
         self._made: set[str] = set()
@@ -112,8 +121,13 @@ class Overlay:
             if found == real and os.path.exists(real) and not os.access(real, os.W_OK):
                 return path
             own = self._prepare(real)
+            if flags & os.O_TRUNC:
+                self._copies.pop(real, None)
+            elif real in self._copies and not flags & os.O_APPEND:
+                self._copies[real] = None
             if found == real and os.path.isfile(real) and not flags & os.O_TRUNC:
                 shutil.copy2(real, own)
+                self._copies[real] = os.path.getsize(own) if flags & os.O_APPEND else None
             elif found == real and os.path.isfile(real):
                 os.close(os.open(own, os.O_WRONLY | os.O_CREAT, stat.S_IMODE(os.stat(real).st_mode)))
             return own
@@ -203,6 +217,7 @@ class Overlay:
             if hides:
                 self._copy_up(old)
             _move(self._folder + old if hides else old, self._prepare(new) if redirects else new)
+            self._copies.pop(new, None)
             if hides:
                 self._hide(old)
             return True
@@ -250,11 +265,12 @@ class Overlay:
             with own_work():
                 self._move_out([(own, real) for own, real in self._changes() if real in text and not os.path.lexists(real)])
 
-    def close(self, is_first: bool) -> list[str]:
+    def close(self, is_first: bool, resumes: bool = False) -> list[str]:
         """Makes the private files real. The job's own stay as they are, and the script's open logs go on at their ends.
 
         Args:
             is_first: Whether this is the job's first start, whose deletions and changes all count.
+            resumes: Whether the job resumes a run, whose files then outlast those deletions, and whose logs keep their rows.
 
         Returns:
             The files that the script has open in a way that cannot go on in the job's version.
@@ -270,15 +286,51 @@ class Overlay:
                 connection.guard(False)
                 self._outside.add(connection.real)
             for path in self._removed if is_first else []:
-                _remove(path)
+                own = self._folder + path
+                if not resumes:
+                    _remove(path)
+                elif os.path.lexists(own) and (path in self._databases or _is_folder(own) != _is_folder(path)):
+                    _set_aside(path)
             changes = [(own, real) for own, real in self._changes() if not _is_unchanged_copy(own, real)]
-            self._move_out([(own, real) for own, real in changes if is_first or not self._is_of_job(real, _CLOCK_TOLERANCE_S)])
+            changes = [(own, real) for own, real in changes if is_first or not self._is_of_job(real, _CLOCK_TOLERANCE_S)]
+            self._move_out([(own, real) for own, real in changes if not (resumes and self._keep_rows(own, real))])
             lost += [real for descriptor, real in self._descriptors() if not self._continue(descriptor, real)]
             shutil.rmtree(self._folder, ignore_errors=True)
             self._removed.clear()
             self._names.clear()
+            self._copies.clear()
             self._databases.clear()
             return lost
+
+    def _keep_rows(self, own: str, real: str) -> bool:
+        """Lets the script go on in a resumed run's log, and returns whether it does. Rows that it cannot continue get another name."""
+        import fcntl
+
+        is_database = any(real.removesuffix(suffix) in self._databases for suffix in _DATABASE_SUFFIXES)
+        if is_database or not all(os.path.isfile(path) and not os.path.islink(path) for path in (own, real)) or not os.path.getsize(real):
+            return False
+        descriptors = [descriptor for descriptor, path in self._descriptors() if path == real]
+        modes = [fcntl.fcntl(descriptor, fcntl.F_GETFL) for descriptor in descriptors]
+        descriptors = [descriptor for descriptor, mode in zip(descriptors, modes, strict=True) if mode & os.O_ACCMODE != os.O_RDONLY]
+        texts = [file for file in self._files if isinstance(file, io.TextIOWrapper) and not file.closed and file.fileno() in descriptors]
+        if real in self._copies:
+            copied = self._copies[real]
+            if copied is None or os.path.getsize(own) < copied:
+                return False
+            # Another job may have appended to the real file meanwhile.
+            with open(own, "rb") as source, open(real, "ab") as target:
+                source.seek(copied)
+                shutil.copyfileobj(source, target)
+        elif not (texts or any(mode & os.O_APPEND for mode in modes) or _LOG.search(real) or (not descriptors and _is_header(own, real))):
+            if descriptors or (real.endswith(_TABLE_SUFFIXES) and os.path.getsize(own) < os.path.getsize(real)):
+                _set_aside(real)
+            return False
+        self._outside.add(real)
+        for descriptor in descriptors:
+            _reopen(descriptor, real, at_end=True)
+        for file in texts:
+            file.seek(0, os.SEEK_END)
+        return True
 
     def _connections_to(self, *paths: str) -> list[Connection]:
         """Returns the open connections to some databases, or to any."""
@@ -312,7 +364,7 @@ class Overlay:
 
     def _drop_database(self, real: str) -> None:
         with self._leaving_databases([real], commits=False):
-            for suffix in ("", "-wal", "-shm", "-journal"):
+            for suffix in _DATABASE_SUFFIXES:
                 _remove(self._folder + real + suffix)
 
     def _must_lend(self, real: str, removes: bool) -> bool:
@@ -426,6 +478,7 @@ class Overlay:
 
     def _hide(self, real: str) -> None:
         _remove(self._folder + real)
+        self._copies.pop(real, None)
         self._names.add(os.path.basename(real))
         if os.path.lexists(real):
             self._removed[real] = math.inf if self._is_starting or self.is_trial else time.time()
@@ -520,6 +573,28 @@ def _is_unchanged_copy(own: str, real: str) -> bool:
         copy, original = os.stat(own), os.stat(real)
         return (copy.st_size, copy.st_mtime_ns) == (original.st_size, original.st_mtime_ns)
     return False
+
+
+def _is_header(own: str, real: str) -> bool:
+    """Whether the script has only written the start of a text again."""
+    if os.path.getsize(own) > PREPARED_BYTES:
+        return False
+    with open(own, "rb") as new, open(real, "rb") as old:
+        header = new.read()
+        return b"\0" not in header and old.read(len(header)) == header
+
+
+def _set_aside(path: str) -> None:
+    """Gives a resumed run's file another name, with the journals that it has if it is a database."""
+    if not os.path.lexists(path):
+        return
+    aside = f"{path}.before-resume"
+    while os.path.lexists(aside):
+        aside += "~"
+    for suffix in _DATABASE_SUFFIXES:
+        if os.path.lexists(path + suffix):
+            os.rename(path + suffix, aside + suffix)
+    logger.warning(f"the script has begun {path} anew, so the earlier one is now {aside}")
 
 
 def _size_of(path: str) -> int:

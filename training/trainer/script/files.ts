@@ -68,6 +68,8 @@ interface Start {
   submittedMs: number
   /** Whether another machine has the user's files and packages. */
   isAway: boolean
+  /** Whether the job resumes a run, whose files outside the project the script's start-up must not destroy. */
+  resumes: boolean
 }
 
 export interface ScriptFilesInit extends ScriptFolderInit {
@@ -161,7 +163,12 @@ export class ScriptFiles implements ScriptFolders {
         await this.#saves(() => {})
         if (call.action !== 'start') return undefined
         this.#folder.scriptStarts()
-        return { role: await this.#folder.roleOutside(), submittedMs: this.#init.record.submitted, isAway: this.#folder.isAway }
+        return {
+          role: await this.#folder.roleOutside(),
+          submittedMs: this.#init.record.submitted,
+          isAway: this.#folder.isAway,
+          resumes: this.#init.record.resume !== undefined
+        }
       case 'check':
       case 'checkFailure':
         await this.#owner.defer()

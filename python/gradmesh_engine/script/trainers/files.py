@@ -91,7 +91,9 @@ class WatchedFiles(ScriptFiles):
             self._left_behind.follow()
         self._writes.install()
         self._overlay = self._writes.make_overlay(start["submittedMs"] / 1000, is_trial=start["role"] == "trial")
-        if start["role"] != "owner":
+        self._is_owner = start["role"] == "owner"
+        self._resumes = start.get("resumes", False)
+        if not self._is_owner or self._resumes:
             self._overlay.open()
 
     def preparing(self) -> contextlib.AbstractContextManager[None]:
@@ -137,7 +139,7 @@ class WatchedFiles(ScriptFiles):
             if step > 0:
                 # The logs have got the rows of the run that the job resumes.
                 self._held.move_to_ends()
-            self._own_outside(is_first=self._stage == 1)
+            self._own_outside(is_first=self._stage == 1 or self._is_owner)
             self._writes.outside.begin_steps()
 
     def before_code(self, step: int, is_main: bool, ends_stage: bool) -> None:
@@ -150,6 +152,7 @@ class WatchedFiles(ScriptFiles):
             if not (self._has_reached_steps or ends_stage):
                 return
             self._is_replaying = False
+            self._is_owner = False
             self._overlay.settle()
             if not self._overlay.is_trial:
                 self._overlay.keep_prepared()
@@ -216,7 +219,7 @@ class WatchedFiles(ScriptFiles):
         """Lets the script write outside its project from now on."""
         if not self._overlay.is_open or self._overlay.is_trial:
             return
-        lost = self._overlay.close(is_first)
+        lost = self._overlay.close(is_first, self._resumes)
         if lost:
             raise UsageError(
                 f"the script keeps {lost[0]} open for updates, and this trainer cannot continue the previous main trainer's file; "
