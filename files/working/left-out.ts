@@ -4,7 +4,7 @@ import { dirname } from 'node:path'
 import { entryOf, type Journal, type Log, named, type PrivateFolder } from '../projects/index.ts'
 import { hasChangedSince, isInCache, returningPaths } from './outside.ts'
 import type { Location } from './side-effects.ts'
-import { LISTED } from './written-files.ts'
+import { LISTED, SECRET } from './written-files.ts'
 
 const OUTSIDE_PROJECT = "it is outside the project's folder"
 
@@ -72,7 +72,7 @@ export class LeftOut {
     }
     for (const [reason, files] of Map.groupBy(this.reasons.keys(), file => this.reasons.get(file))) {
       if (reason === undefined) continue
-      const isKept = keepsLocalFiles && [OUTSIDE_PROJECT, LISTED].includes(reason)
+      const isKept = keepsLocalFiles && [OUTSIDE_PROJECT, LISTED, SECRET].includes(reason)
       const names = this.#newNames(reason, files, isKept)
       if (names !== '') log('warn', [`${names} will stay on ${node} ${isKept ? 'only' : 'and not return with the job'}, because ${reason}`])
     }

@@ -3,7 +3,7 @@
  * that it has read.
  */
 import { basename, dirname, resolve } from 'node:path'
-import { entryOf, isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
+import { entryOf, hasSecretContent, isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
 import type { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
 import { Deletions, deletionOf } from './deletions.ts'
@@ -146,7 +146,8 @@ export class SideEffects {
       const times = this.#ownOutside.get(entry.path) ?? new Set()
       // A script may give a new version an earlier time, so times only choose between those of two machines.
       const isLatest = saved === undefined || times.has(saved.modified) || entry.modified >= saved.modified
-      if (isLatest && !isSameVersion(entry, saved)) changed.push({ ...stored, isText: await isText(stored) })
+      if (isLatest && !isSameVersion(entry, saved) && !hasSecretContent(stored.file, entry))
+        changed.push({ ...stored, isText: await isText(stored) })
       this.#ownOutside.set(entry.path, times.add(entry.modified))
     }
     const present = new Set(found.map(({ entry }) => entry.path))

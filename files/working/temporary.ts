@@ -1,6 +1,6 @@
 /** Finds what a script has left in its temporary folder, which is deleted with the job. Plain Python would have kept it. */
 import { dirname, join, relative } from 'node:path'
-import { entryOf, type Journal, listFolder } from '../projects/index.ts'
+import { entryOf, hasSecretContent, isSecretName, type Journal, listFolder } from '../projects/index.ts'
 import type { Stored } from '../snapshots/stored.ts'
 
 /** Its name among the results outside the project. */
@@ -13,7 +13,8 @@ export async function findTemporary(journal: Journal): Promise<Stored[]> {
     for (const file of [top, ...inner.map(({ path }) => join(top, path))]) {
       const entry = entryOf(file)
       const path = join('outside', TEMPORARY_FOLDER, relative(dirname(top), file))
-      if (entry?.type === 'file' && entry.bytes > 0) found.push({ entry: { ...entry, path }, file, offset: 0 })
+      if (entry?.type !== 'file' || entry.bytes === 0) continue
+      if (!path.split('/').some(isSecretName) && !hasSecretContent(file, entry)) found.push({ entry: { ...entry, path }, file, offset: 0 })
     }
   }
   return found

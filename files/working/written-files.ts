@@ -9,6 +9,7 @@ import {
   ENTRIES_PER_TURN,
   type Entry,
   entryAt,
+  hasSecretContent,
   IgnoreRules,
   isBorrowed,
   isPrivateName,
@@ -23,6 +24,7 @@ import type { NewVersion } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
 
 export const LISTED = `${MESH_IGNORE} lists it`
+export const SECRET = 'it has a secret'
 /** Python's bytecode, and the temporary files of place.ts. Nobody misses them. */
 const UNMENTIONED = /^(__pycache__|\.gradmesh-.*\.part|\.nfs[0-9a-f]{16,})$/
 /** A file is taken for text if it has no null byte among this many. */
@@ -62,6 +64,8 @@ export class WrittenFiles {
   readonly #rules = new IgnoreRules()
   /** The names in each folder that are not borrowed, so that a data set of links is listed only once. */
   readonly #listings = new Map<string, { changedAt: number; names: string[] }>()
+  /** The files that have no secret, each with its size and time, so that only new versions are read. */
+  readonly #harmless = new Map<string, string>()
 
   private constructor(journal: Journal, isGiven: IsGiven) {
     this.#isGiven = isGiven
@@ -76,16 +80,16 @@ export class WrittenFiles {
     return written
   }
 
-  /** Whether a path in the project stays on its node because it is a download or a cache. */
-  isLocal(file: string, { path, type }: Entry): boolean {
-    return this.#isCache(file, path) || this.#rules.ignores(file, type === 'folder')
+  /** Whether a path in the project stays on its node because it is a download, a cache or a secret. */
+  isLocal(file: string, entry: Entry): boolean {
+    return this.#isUnwanted(file, entry) || this.#hasSecret(file, entry)
   }
 
   /**
    * Returns what the job has written in a folder, including what snapshots have put there.
    *
    * @param top - the first part of the returned paths
-   * @param leaveOut - without it, downloads and caches are returned too
+   * @param leaveOut - without it, downloads, caches and files with a secret content are returned too
    */
   async find(root: string, top: string, leaveOut?: LeaveOut): Promise<Stored[]> {
     const found: Stored[] = []
@@ -99,7 +103,8 @@ export class WrittenFiles {
       if (own.endsWith('-shm') && databaseOf(file) !== undefined) return
       if (own !== '' && !(await this.#isGiven(file, { ...entry, path: join(top, own) }))) {
         if (top !== 'output' && isPrivateName(basename(own))) return void leaveOut?.(file, 'such a name never travels')
-        if (leaveOut && this.isLocal(file, entry)) return void leaveOut(file, this.#isCache(file, own) ? undefined : LISTED)
+        if (leaveOut && this.#isUnwanted(file, entry)) return void leaveOut(file, this.#isCache(file, own) ? undefined : LISTED)
+        if (leaveOut && top !== 'output' && this.#hasSecret(file, entry)) return void leaveOut(file, SECRET)
         found.push({ entry: { ...entry, path: join(top, own) }, file, offset: 0 })
       }
       if (entry.type !== 'folder') return
@@ -114,6 +119,19 @@ export class WrittenFiles {
     await this.#journal.read()
     await visit('')
     return found
+  }
+
+  #isUnwanted(file: string, { path, type }: Entry): boolean {
+    return this.#isCache(file, path) || this.#rules.ignores(file, type === 'folder')
+  }
+
+  #hasSecret(file: string, entry: Entry): boolean {
+    const version = `${entry.bytes} ${entry.modified}`
+    if (this.#harmless.get(file) === version) return false
+    const isSettled = entry.type === 'file' && Date.now() - entry.modified > COARSE_TIME_MS
+    if (hasSecretContent(file, entry)) return true
+    if (isSettled) this.#harmless.set(file, version)
+    return false
   }
 
   #isCache(file: string, path: string): boolean {

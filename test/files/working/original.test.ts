@@ -337,3 +337,22 @@ t.test('a folder outside the project ties the job to its machine only while it h
   rmSync(join(scratch, 'native.bin'))
   t.same(working.outsidePlaces(), [])
 })
+
+t.test('no snapshot has a copy of a secret that the project would not send', async t => {
+  const { root, node, lines } = await submit(t)
+  const [a, b] = [await node('a'), await node('b')]
+  const key = `-----BEGIN PRIVATE KEY-----\n${'A'.repeat(64)}\n`
+  const files = { 'deploy.pem': key, 'token.txt': `hf_${'a'.repeat(30)}\n`, 'account.json': JSON.stringify({ key }), 'notes.txt': 'notes' }
+  const [named, temporary] = [join(realpathSync(root), 'named'), join(realpathSync(root), 'temporary')]
+  a.working.journal.add('named', named, Date.now())
+  a.working.journal.add('temporary', temporary)
+  for (const folder of [join(a.cwd, 'code'), named, temporary]) for (const [name, text] of Object.entries(files)) write(folder, name, text)
+  await b.working.update(await a.working.save({ isSettled: true, isLast: true }))
+  const saved = [...a.working.snapshot.files.values()].filter(({ entry }) => entry.type === 'file')
+  t.same(
+    saved.map(({ entry }) => entry.path.split('/').at(-1)),
+    ['notes.txt', 'notes.txt', 'notes.txt']
+  )
+  t.same(textsIn(join(b.cwd, 'code')), { 'notes.txt': 'notes' })
+  t.match(lines.join('\n'), /deploy\.pem.* will stay on a .*because it has a secret/)
+})
