@@ -135,6 +135,8 @@ def test_a_resumed_script_keeps_what_it_appends_at_its_start_and_the_rows_that_i
 with open(out / "log.csv", "a") as log:
     log.write("start\\n")
 main("echo other >> log.csv")
+main("touch STOP")
+os.remove(out / "STOP")
 stream = open(out / "model.pt", "wb")
 overlay.close(is_first=True, resumes=True)
 stream.write(b"new")
@@ -142,6 +144,17 @@ stream.close()
 """
     files = EARLIER | {"log.csv": "header\n1\nother\nstart\n", "model.pt": "new", "model.pt.before-resume": "finished"}
     assert run(tmp_path, code, "follower") == ("", encoded(files))
+
+
+def test_the_node_hears_of_a_file_that_comes_or_goes_and_not_of_one_that_does_both_in_a_step(tmp_path):
+    code = """
+overlay.close(is_first=True)
+write, remove = lambda: (out / "scratch").write_text("x"), (out / "scratch").unlink
+for step in ([write, remove], [write], [write], [remove], [write, remove], [write]):
+    [action() for action in step]
+    print(int(writes.outside.take_news()), end="")
+"""
+    assert run(tmp_path, code, "follower")[0] == "010101"
 
 
 def test_the_folder_of_a_temporary_file_is_no_result(tmp_path):

@@ -22,8 +22,9 @@ class OutsideWrites:
         self._journal = journal
         values = (argument.rpartition("=")[2] for argument in arguments)
         self.named = [as_prefix(os.path.expanduser(value)) for value in values if value.startswith(("/", "../", "~/"))]
-        # Whether a path has been noted since somebody reset this.
-        self.has_news = False
+        # The paths that have been noted since `take_news`, and whether anything else has happened that the node should know.
+        self._fresh: set[str] = set()
+        self._has_news = False
         # The paths that the script has written since it began its steps.
         self._written: set[str] = set()
         self._temporary = as_prefix(os.environ.get("TMPDIR", "/tmp"))
@@ -37,11 +38,24 @@ class OutsideWrites:
         if path in self._written or not self._may_be_result(path):
             return
         if is_written:
-            self.has_news = True
+            self._fresh.add(path)
             self._written.add(path)
             self._journal.add("outside", path, 1000 * time.time())
         if self._place_of(path) is not None:
             self._journal.add("named", path, 1000 * time.time())
+
+    def note_removal(self, path: str) -> None:
+        """Makes news of a path that the script removes, and of its next write there."""
+        if path in self._written:
+            inner = {other for other in list(self._written) if other.startswith(path + os.sep)} if os.path.isdir(path) else set()
+            self._written -= {path, *inner}
+            self._has_news |= path not in self._fresh
+
+    def take_news(self) -> bool:
+        """Returns whether the script's places may have changed since the last call. A file that is gone again changes nothing."""
+        fresh, self._fresh = self._fresh, set()
+        has_news, self._has_news = self._has_news, False
+        return has_news or any(map(os.path.lexists, list(fresh)))
 
     def begin_steps(self) -> None:
         """Makes every further write news, and notes the logs that the script has open, to which it writes without any event."""
@@ -55,7 +69,7 @@ class OutsideWrites:
                 is_log = flags & (os.O_WRONLY | os.O_APPEND) and os.path.isfile(path) and not path.endswith(".lock")
                 if is_log and path in self._journal.paths("outside"):
                     self._journal.add("growing", path)
-                    self.has_news = True
+                    self._has_news = True
 
     def add_private(self, path: str) -> None:
         """Notes a path in the overlay of a trial, all of which comes back."""

@@ -287,7 +287,9 @@ class Overlay:
                 self._outside.add(connection.real)
             for path in self._removed if is_first else []:
                 own = self._folder + path
-                if not resumes:
+                # An empty file by itself is a signal, such as `STOP`.
+                is_signal = os.path.isfile(path) and os.path.getsize(path) == 0 and os.path.dirname(path) not in self._removed
+                if not resumes or is_signal:
                     _remove(path)
                 elif os.path.lexists(own) and (path in self._databases or _is_folder(own) != _is_folder(path)):
                     _set_aside(path)

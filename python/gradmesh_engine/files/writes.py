@@ -195,6 +195,9 @@ class Writes:
                 self._note_read(path)
                 self._note_sought(path)
             self._before_write(path, effect)
+            if event in _MOVING_EVENTS:
+                with contextlib.suppress(OSError):
+                    self.outside.note_removal(os.path.realpath(os.fsdecode(arguments[0])))
 
     def _supply_earlier(self, event: str, path: str, arguments: tuple[Any, ...]) -> None:
         """A script needs what it reads, moves or removes, and only the folder of what it writes."""

@@ -5,8 +5,9 @@
  * 1. When its script first changes a place after its start-up, the main trainer claims that with a finding.
  * 2. A joiner that lacks a claimed place has the job keep the owner as its main trainer.
  * 3. If another trainer would become the main one all the same, the job waits for the owner while that has a slot, and otherwise fails.
+ * 4. If the script removes all that is at a place, the owner gives it up with a further finding.
  */
-import { existsSync, lstatSync, realpathSync } from 'node:fs'
+import { existsSync, lstatSync, readdirSync, realpathSync } from 'node:fs'
 import { open } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import type { OutsidePlace, WorkingFolder } from '../../../files/index.ts'
@@ -18,6 +19,8 @@ import { within } from './start-up.ts'
 
 /** A script may make a new place in every step, and the first ones show its disks. */
 const MAX_CLAIMS = 16
+/** A place is given up only in this many of the first claims, so that it can be claimed again. */
+const MAX_RELEASES = MAX_CLAIMS / 2
 /** A finding has at most 60,000 characters. */
 const MAX_CHARACTERS = 50_000
 const MAX_WITNESSED_FILES = 3
@@ -30,6 +33,8 @@ interface Claim {
   /** The owner's private folder. */
   root: string
   places: (Pick<OutsidePlace, 'path' | 'kind'> & { witnesses: Witness[] })[]
+  /** The places of earlier claims at which nothing is left. */
+  emptied?: string[]
 }
 
 /** What a trainer cannot see of the job's files, and the slot of the trainer that has written those. */
@@ -54,22 +59,26 @@ export class OutsideOwner {
     this.#init = init
   }
 
-  /** Claims the places that have no owner yet. Only the main trainer calls it, after it has read its journal. */
+  /** Claims the places that have no owner yet, and gives up the empty ones. Only the main trainer calls it, after it has read its journal. */
   async claim(): Promise<void> {
     const { node, folder } = this.#init
     const found = this.#claims.length < MAX_CLAIMS ? folder.working.outsidePlaces() : []
     if (found.length > 0) await this.#learn()
-    const known = this.#claims.flatMap(({ places }) => places)
+    const own = this.#current.flatMap(({ slot, places }) => (nodeOf(slot) === node.peer ? places : []))
+    const emptied = own.flatMap(({ path, kind }) => (kind === 'disk' && this.#claims.length < MAX_RELEASES && isEmpty(path) ? path : []))
+    const known = this.#current.flatMap(({ places }) => places).filter(({ path }) => !emptied.includes(path))
     const fresh = found.filter(({ path }) => !known.some(other => `${path}/`.startsWith(`${other.path}/`)))
     const described = fresh.map(({ path, kind, files }) => ({ path, kind, witnesses: kind === 'disk' ? witnessesOf(files) : [] }))
     const claim: Claim = { slot: node.slot, root: folder.project.root, places: within(MAX_CHARACTERS, described) }
-    if (claim.places.length > 0) this.#claims.push((await node.agree(`outside${this.#claims.length}`, claim)).value as Claim)
+    claim.emptied = within(MAX_CHARACTERS - JSON.stringify(claim.places).length, emptied)
+    if (claim.places.length + claim.emptied.length > 0)
+      this.#claims.push((await node.agree(`outside${this.#claims.length}`, claim)).value as Claim)
   }
 
   /** Returns what this trainer would lack as the main one. */
   async lack(): Promise<Lack | undefined> {
     await this.#learn()
-    const lacking = this.#claims.flatMap(claim =>
+    const lacking = this.#current.flatMap(claim =>
       claim.places.flatMap(place => (this.#sees(claim, place) ? [] : { slot: claim.slot, path: place.path }))
     )
     return lacking[0] && { slot: lacking[0].slot, paths: lacking.map(({ path }) => path) }
@@ -97,6 +106,14 @@ export class OutsideOwner {
       // The script may have removed the file since, and not every file system can flush a folder.
       for (const path of [file, dirname(file)]) await sync(path).catch(() => {})
     }
+  }
+
+  /** The claims without the places that have been given up since. */
+  get #current(): Claim[] {
+    return this.#claims.map((claim, i) => {
+      const emptied = this.#claims.slice(i + 1).flatMap(later => later.emptied ?? [])
+      return { ...claim, places: claim.places.filter(({ path }) => !emptied.includes(path)) }
+    })
   }
 
   async #learn(): Promise<void> {
@@ -150,6 +167,14 @@ function isHere([path, inode, born, modified]: Witness): boolean {
   if (status === undefined) return false
   const isSameBirth = String(status.birthtimeNs) === born || born === '0' || status.birthtimeNs === 0n
   return String(status.ino) === inode && isSameBirth ? status.mtimeNs >= BigInt(modified) : status.mtimeNs === BigInt(modified)
+}
+
+function isEmpty(path: string): boolean {
+  try {
+    return lstatSync(path).isDirectory() && readdirSync(path).length === 0
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === 'ENOENT'
+  }
 }
 
 function statusOf(path: string) {

@@ -189,8 +189,7 @@ class WatchedFiles(ScriptFiles):
         written = self._writes.paths | self._writes.appended
         if written or self._held:
             written |= self._held.flush()
-        if self._writes.outside.has_news and self._outside_reports < _MAX_OUTSIDE_REPORTS:
-            self._writes.outside.has_news = False
+        if self._outside_reports < _MAX_OUTSIDE_REPORTS and self._writes.outside.take_news():
             self._outside_reports += 1
             self._call("outside")
         if not self._leads:
