@@ -34,6 +34,12 @@ class _Differences:
         elif self._agree(f"{_FINDING}_{zlib.crc32(text.encode())}", True)[1]:
             logger.warning(text)
 
+    def stop_now(self, text: str) -> None:
+        """Like `report`, for a difference that must not reach a checkpoint."""
+        if self.stops:
+            raise UsageError(text + _REMEDY)
+        self.report(text)
+
     def refuse(self, text: str) -> UsageError:
         """Returns an error to raise in the script's own code. It is raised again at the next stop, in case the script catches it."""
         self._refusal = self._refusal or text

@@ -146,3 +146,51 @@ def test_a_setting_that_needs_more_state_is_refused():
     job = LocalJob(partial(script, "none", amsgrad=True), **first_run("none"), newHyperparameters=True)
     with pytest.raises(ScriptError, match=r"amsgrad of AdamW is False .* start a new run"), job:
         pass
+
+
+DECAYING = """
+import sys, time, torch, gradmesh
+torch.manual_seed(0)
+model, data = torch.nn.Linear(3, 2), torch.randn(8, 3)
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+epochs, lr = int(sys.argv[1]), float(sys.argv[2])
+deadline = time.time() + 60.5
+job = gradmesh.attach(model, optimizer, check=False)
+for epoch in job.epochs(epochs):
+    optimizer.param_groups[0]["lr"] = lr
+    for step in job.steps(torch.utils.data.DataLoader(data, 4)):
+        for batch in step:
+            model(batch).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    lr *= 0.9
+    deadline += 1
+torch.save(model.state_dict(), "weights.pt")
+"""
+
+
+def test_a_restored_variable_never_replaces_a_changed_argument(tmp_path, monkeypatch):
+    with LocalJob(DECAYING, scriptArgs=["3", "0.1"]) as job:
+        saved = saved_by(job.run(3))
+    changed = dict(scriptArgs=["4", "0.001"], newHyperparameters=True, **saved)
+    with (
+        pytest.raises(ScriptError, match=r"lr = 0.001 instead of 0.1, .* with 0.09; .* --accept-differences"),
+        LocalJob(DECAYING, **changed),
+    ):
+        pass
+    with LocalJob(DECAYING, acceptDifferences=True, **changed) as job:
+        (warning,) = job.run(1).warnings
+        assert "lr = 0.001 instead of 0.1" in warning
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.argv", ["train.py", "4", "0.1"])
+    exec(DECAYING, {"__name__": "__main__"})
+    plain = torch.load("weights.pt")
+    # An earlier release has recorded no variables.
+    recorded = {label: text for label, text in saved["resumed"]["hyperparameters"].items() if label.startswith("SGD.")}
+    earlier = saved | {"resumed": saved["resumed"] | {"hyperparameters": recorded}}
+    for run in (saved, earlier):
+        with LocalJob(DECAYING, scriptArgs=["4", "0.1"], newHyperparameters=True, **run) as job:
+            job.finish()
+            torch.testing.assert_close(torch.load(job.folder / "weights.pt"), plain)
+            assert job.warnings == []

@@ -65,6 +65,11 @@ def writes_of_thread() -> int:
     return int(getattr(_counts, "writes", 0))
 
 
+def files_read() -> list[str]:
+    """Returns the files of its project that the script has opened for their content."""
+    return [] if _installed is None else list(_installed._read)
+
+
 @functools.cache
 def patch_libraries() -> None:
     """Prepares libraries for `Writes.install`. It must precede their import, because they copy each other's functions."""

@@ -25,6 +25,7 @@ from .decisions import Decisions
 from .earlier_state import TRANSLATED_KEY, translate
 from .frozen_parameters import FrozenParameters
 from .hyperparameters import Hyperparameters
+from .starting_values import StartingValues
 from .step_start import StepStart
 
 # Checkpoints have the decisions under this name.
@@ -54,6 +55,7 @@ class ScriptState:
         self.decisions = Decisions(empty_steps=settings.first_step)
         self.frozen = FrozenParameters(attached, settings)
         self.variables = CarriedVariables(attached)
+        self.starting_values = StartingValues(settings)
         self.step_start = StepStart(attached, self.frozen, is_enabled=settings.source != "")
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""
@@ -213,6 +215,7 @@ class ScriptState:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
         self.variables.are_between_epochs = "variablesBetweenEpochs" in state
         self.variables.load_state_dict(state.get("variables", {}), is_in_epoch=self.epoch is not None)
+        self.starting_values.after_load(state.get("variables", {}), state.get("hyperparametersOf"))
         self.hyperparameters.after_load(state.get("hyperparametersOf"))
         self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
         self.reading.step_size = state.get("stepSize", self.reading.step_size)

@@ -42,7 +42,7 @@ class Place:
         return _items_of(value)
 
     def read(self) -> Any:
-        return _plain(self.holder.get(self.key))
+        return plain_value(self.holder.get(self.key))
 
     def write(self, value: Any) -> None:
         if isinstance(self.holder[self.key], torch.Tensor):
@@ -74,7 +74,9 @@ def text_of(value: Any) -> str:
 
 def _group_paths(optimizer: Optimizer) -> Iterator[tuple[str | int, ...]]:
     for index, group in enumerate(optimizer.param_groups):
-        yield from (("param_groups", index, key) for key, value in group.items() if key not in _NO_SETTINGS and _plain(value) is not None)
+        yield from (
+            ("param_groups", index, key) for key, value in group.items() if key not in _NO_SETTINGS and plain_value(value) is not None
+        )
 
 
 def _paths_in(holder: Any, path: tuple[str | int, ...], seen: set[int]) -> Iterator[tuple[str | int, ...]]:
@@ -85,7 +87,7 @@ def _paths_in(holder: Any, path: tuple[str | int, ...], seen: set[int]) -> Itera
         is_name = isinstance(value, str) and not isinstance(holder, LRScheduler)
         if is_name or isinstance(value, torch.Tensor) or not isinstance(key, str | int) or id(value) in seen:
             continue
-        if _plain(value) is not None:
+        if plain_value(value) is not None:
             if not isinstance(holder, list):
                 yield (*path, key)
         elif isinstance(value, dict | list | Namespace | SimpleNamespace) or has_user_class(value):
@@ -101,14 +103,14 @@ def _items_of(value: Any) -> dict[Any, Any]:
     return value if isinstance(value, dict) else getattr(value, "__dict__", {})
 
 
-def _plain(value: Any) -> Any:
+def plain_value(value: Any) -> Any:
     """Returns a copy of a number, a string or a few numbers, and None for anything else."""
     if isinstance(value, torch.Tensor):
         return value.item() if value.numel() == 1 else None
     if isinstance(value, Counter):
         # `MultiStepLR` keeps its milestones in one.
         are_few = all(isinstance(count, int) for count in value.values()) and value.total() <= _MAX_ITEMS
-        return value.copy() if are_few and _plain(list(value)) is not None else None
+        return value.copy() if are_few and plain_value(list(value)) is not None else None
     if isinstance(value, list | tuple):
         return copy.copy(value) if len(value) <= _MAX_ITEMS and all(isinstance(item, Real) for item in value) else None
     return value if isinstance(value, str | float) or (isinstance(value, Real) and -(2**64) < cast(int, value) < 2**64) else None

@@ -139,7 +139,8 @@ class MeshTrainer(Trainer):
             raise IneligibleNodeError("the script has other limits in job.epochs() on this node than on the one that checked it")
         if self._requests.pending is self._requests.opening:
             description = describe_model(self._split, self._settings, self._arenas.frozen_sums, self._initial)
-            description["hyperparameters"] = self._state.hyperparameters.record()
+            recorded = self._state.hyperparameters.record()
+            description["hyperparameters"] = None if recorded is None else recorded | self._state.starting_values.record()
             self._requests.reply(description)
         if isinstance(self._wait(), Describe):
             self._prepare_description()

@@ -68,10 +68,11 @@ class CarriedVariables:
         # The variables whose values this trainer has not got, and whether an assignment makes up for that.
         self._lacking: dict[Path, bool] = {}
 
-    def begin(self, output_dir: str) -> None:
-        """Runs when the script enters its loop over epochs."""
+    def begin(self, output_dir: str) -> dict[Path, Any]:
+        """Runs when the script enters its loop over epochs. Returns the values that it has then."""
         self._folders = (output_dir, os.getcwd())
         self._start_anew()
+        return {path: reading.value for path, reading in self._readings.items()}
 
     def state_dict(self) -> dict[Path, Entry]:
         return self._entries
