@@ -10,7 +10,7 @@ import { listFolder, MAX_ENTRIES, named, totalBytes, unreadable } from './listin
 import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
 import { deliveredEntries, readReceipts } from './receipts.ts'
 import { IgnoreRules } from './rules.ts'
-import { hasSecretContent } from './secret-files.ts'
+import { ENV_FILE, hasSecretContent } from './secret-files.ts'
 import { DOWNLOADS, outlineOfResults } from './usual-names.ts'
 
 export const MAX_PROJECT_BYTES = 100_000_000
@@ -35,7 +35,7 @@ export interface ProjectOptions {
 export async function surveyProject(
   folder: string,
   { shared = [], hasOriginal }: ProjectOptions = {}
-): Promise<{ entries: Entry[]; summary: string; unsent: Entry[] }> {
+): Promise<{ entries: Entry[]; summary: string; unsent: Entry[]; envFiles: string[] }> {
   const found = isAbsolute(folder) ? await stat(folder).catch(() => undefined) : undefined
   if (!found?.isDirectory()) {
     throw new InvalidParametersError(`the project must be the absolute path of a folder, but there is none at ${folder}`)
@@ -53,9 +53,11 @@ export async function surveyProject(
 
   const ignored: Entry[] = []
   const secrets: string[] = []
+  const envFiles: string[] = []
   let count = 0
   const travels = async (entry: Entry): Promise<boolean> => {
     const [path, isFolder] = [join(folder, entry.path), entry.type === 'folder']
+    if (!isFolder && ENV_FILE.test(basename(path))) envFiles.push(entry.path)
     if (isPrivateName(basename(path)) || shared.includes(path) || (isFolder && isOpaqueFolder(path))) return false
     if (rules.ignores(path, isFolder)) {
       ignored.push(entry)
@@ -91,7 +93,7 @@ export async function surveyProject(
   const note = behind.length === 0 ? '' : `${stay}: ${named(behind)}`
   const without = secrets.length === 0 ? '' : `, without the secrets in ${named(secrets)}`
   const unsent = [...ignored, ...left].filter(mayName)
-  return { entries, unsent, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${without}${note}` }
+  return { entries, unsent, envFiles, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${without}${note}` }
 }
 
 /** Returns only the entries of {@link surveyProject}. */

@@ -5,8 +5,9 @@ import { decodeText, hasPrivateKey, isToken } from '../../common/index.ts'
 import { holdsSecrets } from '../../datasets/storage/shared/index.ts'
 import { ifReachable } from './listing.ts'
 
+export const ENV_FILE = /^(\.env(\..*)?|.+\.env|\.envrc)$/
 const SECRET_NAMES = [
-  /^(\.env(\..*)?|.+\.env|\.envrc)$/,
+  ENV_FILE,
   /^\.(ssh|gnupg|aws|azure|kube|docker|kaggle)$/,
   /^([._]netrc|\.(git-credentials|npmrc|pypirc|pgpass|my\.cnf|s3cfg|boto|vault-token|databrickscfg))$/,
   /^(kaggle\.json|rclone\.conf|application_default_credentials\.json|.+\.(p12|pfx|jks|keytab))$/,

@@ -86,7 +86,7 @@ export async function captureShell(
 }
 
 /** Returns the names that code uses as those of variables, and in upper case its words and the packages that it imports. */
-async function mentionsOf(code: Code): Promise<Record<'names' | 'words' | 'packages', Set<string>>> {
+export async function mentionsOf(code: Code): Promise<Record<'names' | 'words' | 'packages', Set<string>>> {
   const found = { names: new Set<string>(), words: new Set<string>(), packages: new Set<string>() }
   for (const [, name] of (code.args ?? []).join('\n').matchAll(EXPANDED)) found.names.add(name!)
   for (const file of await sourcesOf(code)) {

@@ -80,7 +80,7 @@ export function compare(script: Script, evidence: Evidence): Finding[] {
 
 /** A job may stop for an ignored file or a large result that the script needs on another machine, if its error names that and the remedy. */
 export function stopOf({ folder, isIgnored }: Script, before: Tree, log: string): Finding | undefined {
-  const [, names = ''] = /^error: .*the script uses (.*), which has not travelled.* pass --share /m.exec(log) ?? []
+  const [, names = ''] = /^(?:error|failed): .*the script uses (.*), which has not travelled.* pass --share /m.exec(log) ?? []
   const path = names.split(/,? /).find(path => `${path}/`.startsWith(`${folder}/`) && before.has(path))
   const hasStayed = isIgnored || log.includes('earlier results follow only if')
   return hasStayed && path !== undefined ? { verdict: 'stopped', text: `the job has asked for ${path}` } : undefined

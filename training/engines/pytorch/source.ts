@@ -15,6 +15,7 @@ import {
   type Detail,
   describeLeftBehind,
   type Entry,
+  type FileSetting,
   unreadable as forbidden,
   type LeftBehind,
   openPrivateFolder,
@@ -22,6 +23,7 @@ import {
   type PrivateFolder,
   type PrivateFolderInit,
   type ProjectOptions,
+  settingsIn,
   surveyProject,
   WORK_FOLDER
 } from '../../../files/projects/index.ts'
@@ -137,24 +139,34 @@ export async function packScript(
   ]
   if (parseModuleName(script) === undefined) return files(await packSource(script), await read(join(dirname(script), PROJECT_FILE)))
   const file = runsModule(script) ? basename(script) : relative(project, script)
-  const { entries, summary, unsent } = await surveyProject(project, options)
+  const { entries, summary, unsent, envFiles } = await surveyProject(project, options)
   if (!runsModule(script)) await checkScriptTravels(project, file, entries)
   const adapts = !(await importsGradmesh(project, file, entries))
   const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, adapts, files: [] }
   const archive = archiveOfFolder(project, entries, await commitOf(project))
   const packed = files(Buffer.from(JSON.stringify(code)), await buffer(archive).catch(forbidden))
-  if (!options?.describesUnsent || unsent.length === 0) return packed
-  return [...packed, await packLeftBehind(project, unsent, { withNames: true, isCompared: !options.hasOriginal })]
+  if (!options?.describesUnsent) return packed
+  // An original publishes the settings that it has read.
+  const settings = options.hasOriginal ? [] : await settingsIn(project, envFiles, options.shared)
+  if (unsent.length + settings.length === 0) return packed
+  return [...packed, await packLeftBehind(project, unsent, { withNames: true, isCompared: !options.hasOriginal }, settings)]
 }
 
 /** Returns the input of a job that describes the entries of its project that do not travel. */
 export async function packLeftBehind(
   project: string,
   unsent: readonly Entry[],
-  options: Detail = {}
+  options: Detail = {},
+  settings: readonly FileSetting[] = []
 ): Promise<{ name: string; content: Uint8Array }> {
   const left = { version: SOURCE_VERSION, isCompared: options.isCompared, paths: await describeLeftBehind(project, unsent, options) }
-  return { name: LEFT_BEHIND_FILE, content: Buffer.from(JSON.stringify(left)) }
+  return { name: LEFT_BEHIND_FILE, content: Buffer.from(JSON.stringify(settings.length === 0 ? left : { ...left, settings })) }
+}
+
+/** Returns the settings in the files such as `.env` of a project whose job has no original. */
+export async function readLeftSettings(folder: string): Promise<FileSetting[]> {
+  const path = join(folder, LEFT_BEHIND_FILE)
+  return existsSync(path) ? (JSON.parse(await readFile(path, 'utf8')).settings ?? []) : []
 }
 
 /** Returns what the project of a script has left behind, if its machines compare their copies with that. */

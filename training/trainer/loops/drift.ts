@@ -29,6 +29,7 @@ const LOW_BITS = 0x1fff
 const HASH_BYTES = 8
 
 const SCRIPT_CAUSE = 'unless the devices round differently, the script updates the model with something that only one trainer has'
+const UPDATE_CAUSE = 'the script updates the model with something that only one trainer has, so use step.loss or job.mean()'
 
 /** The update of the job's own optimizer, which gives the same bits on every CPU. */
 const HOST = 'host'
@@ -292,9 +293,7 @@ export class DriftCheck {
           'resynchronized; unless the devices round differently, the script updates it with something that only one trainer has'
       )
     else if (run.engine.loop.callsOptimizer && relative >= (isHalf ? SUSPICIOUS_DRIFT : SUSPICIOUS_SCRIPT_DRIFT))
-      reporter.difference(
-        `${message}; the script updates the model with something that only one trainer has, so use step.loss or job.mean()`
-      )
+      reporter.difference(`${message}; ${reporter.missedFiles ?? UPDATE_CAUSE}`)
     else if (relative < SUSPICIOUS_DRIFT)
       reporter.event({
         type: 'log',

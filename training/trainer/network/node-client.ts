@@ -25,6 +25,8 @@ export class NodeClient extends Notices {
   otherCode: string | undefined
   /** Returns clauses about what else this node has or lacks, compared with the original's, that may have caused a failure. */
   otherCauses: (failure: string) => string[] = () => []
+  /** Returns which files of the original's the script has missed at its start, with the remedy. */
+  missedFiles: () => string | undefined = () => undefined
   /** The ids of this process and of any spare that it has taken over. */
   readonly roots = [process.pid]
   readonly spares: SpareSource = {

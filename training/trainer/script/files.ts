@@ -450,6 +450,8 @@ export class ScriptFiles implements ScriptFolders {
     // The trainers of an asynchronous job do not vote on their main one, so the owner gets that role back only if this one leaves.
     if (lack !== undefined)
       return { refusal: describeRefusal(lack), staysOut: !this.#strategy.synchronous && (await this.#owner.isComing(lack)) }
+    const missed = this.#folder.missed?.refusal
+    if (missed !== undefined) log('warn', [missed])
     this.#isFirstOriginal = false
     await this.#working.journal.read()
     // A script does not wait for a file that it has open already.

@@ -41,12 +41,14 @@ interface Claim {
 export interface Lack {
   slot: string
   paths: string[]
+  /** The cause and the remedy, if they are files of the user's that only that trainer has read (missed-files.ts). */
+  refusal?: string
 }
 
 export interface OutsideOwnerInit {
   node: Pick<NodeClient, 'peer' | 'slot' | 'agree' | 'slots'>
   /** A script that starts again gets new ones. */
-  folder: { readonly project: PrivateFolder; readonly working: Pick<WorkingFolder, 'outsidePlaces'> }
+  folder: { readonly project: PrivateFolder; readonly working: Pick<WorkingFolder, 'outsidePlaces'>; readonly obstacle?: Lack | undefined }
 }
 
 export class OutsideOwner {
@@ -81,7 +83,7 @@ export class OutsideOwner {
     const lacking = this.#current.flatMap(claim =>
       claim.places.flatMap(place => (this.#sees(claim, place) ? [] : { slot: claim.slot, path: place.path }))
     )
-    return lacking[0] && { slot: lacking[0].slot, paths: lacking.map(({ path }) => path) }
+    return lacking[0] ? { slot: lacking[0].slot, paths: lacking.map(({ path }) => path) } : this.#init.folder.obstacle
   }
 
   /** Keeps this trainer from displacing an owner whose files it lacks. */
@@ -140,11 +142,13 @@ export function nodeOf(slot: string): string {
   return slot.slice(0, slot.indexOf('/'))
 }
 
-export function describeLack({ slot, paths }: Lack): string {
+export function describeLack({ slot, paths, refusal }: Lack): string {
+  if (refusal !== undefined) return `the script has read ${named(paths, MAX_NAMED)} only on ${nodeOf(slot)}`
   return `the script has written outside its project on ${nodeOf(slot)}, in ${named(paths, MAX_NAMED)}`
 }
 
 export function describeRefusal(lack: Lack): string {
+  if (lack.refusal !== undefined) return `the job cannot go on without ${nodeOf(lack.slot)}, because ${lack.refusal}`
   return (
     `${describeLack(lack)}, and no other trainer can continue those files; ` +
     'write them in the project or on a disk that all machines share, or put a file CACHEDIR.TAG into a folder of scratch files'

@@ -6,22 +6,29 @@ import { hasProject, type MadePaths, pairByDigits, pairPaths, WorkingFolder } fr
 import {
   commitLinkOf,
   describeOtherFiles,
+  describeSettings,
   differencesFrom,
+  envFilesRead,
+  type FileSetting,
   type Log,
   type PrivateFolder,
+  settingsIn,
+  settingsMissingIn,
   totalBytes,
   WORK_FOLDER,
   withLocalPaths,
   withoutListed
 } from '../../../files/projects/index.ts'
-import { locationOf, originalNodeOf } from '../../../jobs/records.ts'
+import { locationOf, originalNodeOf, RULES_FEATURE } from '../../../jobs/records.ts'
 import type { FilesCall } from '../../engines/pytorch/schema.ts'
-import { openProject, readLeftBehind } from '../../engines/pytorch/source.ts'
+import { openProject, readLeftBehind, readLeftSettings } from '../../engines/pytorch/source.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { codeFileName } from '../../names/pytorch.ts'
 import { splitOf } from '../../spec/split.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { EarlierResults } from './earlier-results.ts'
+import { findMissed, lackOf, type Missed } from './missed-files.ts'
+import type { Lack } from './outside-owner.ts'
 import { describeOtherRegion, regionOf } from './region.ts'
 import {
   describeLateReads,
@@ -29,6 +36,7 @@ import {
   describeStartUp,
   describeUnsent,
   findStartUp,
+  fittingSettings,
   readsMissingIn,
   readsToSend,
   type StartUp,
@@ -67,6 +75,7 @@ export class ScriptFolder {
   readonly #device: string
   /** Whether the script that is starting has found files of the job, and the earlier results that the original has read. */
   #found = { files: false, reads: false }
+  #missed: Missed | undefined
   #hasNamedReads = false
   #hasSoughtSnapshot = false
   #startedAt = 0
@@ -90,6 +99,20 @@ export class ScriptFolder {
   get isAway(): boolean {
     const { record, node } = this.#init
     return ![undefined, node.peer].includes(originalNodeOf(record))
+  }
+
+  /** What this script has missed of the files that the original's has read at its start. */
+  get missed(): Lack | undefined {
+    const { files } = this.working.snapshot
+    const isOfJob = (path: string): boolean =>
+      ['project', 'earlier', 'deleted'].some(folder => files.has(`${folder}/${path}`)) || existsSync(join(this.project.cwd, path))
+    return this.#missed && lackOf(this.#missed, this.#init.record.submitter, isOfJob)
+  }
+
+  /** The same, if that keeps this trainer from leading. The nodes of release 0.9.0 would not keep the main trainer. */
+  get obstacle(): Lack | undefined {
+    const { spec, requires } = this.#init.record
+    return spec.acceptDifferences || !requires?.includes(RULES_FEATURE) ? undefined : this.missed
   }
 
   /** Whether the script of another trainer is starting in this folder, so that the files in it may be wrong. */
@@ -157,6 +180,10 @@ export class ScriptFolder {
     }
     const different = hasFailed || node.peer === originalNodeOf(record) ? [] : await this.#differentFiles(reads)
     if (different.length > 0) return { refusal: describeOtherFiles(different, record.submitter) }
+    const settings = hasFailed ? [] : await this.#missedSettings()
+    if (settings.length > 0) return { refusal: describeSettings(settings, record.submitter) }
+    this.#missed = first !== undefined && this.isAway ? await findMissed(this.project.cwd, first) : undefined
+    node.missedFiles = () => this.missed?.refusal
     if (first?.lacksProject && node.peer === originalNodeOf(record)) await this.#nameLateReads()
     else await this.#namePrivate(reads.filter(({ isSent }) => !isSent))
     return undefined
@@ -175,6 +202,11 @@ export class ScriptFolder {
     const startUp = await describeStartUp(this.#resolved(made), reads.all, reads.sent, node)
     if (!existsSync(this.project.project)) startUp.lacksProject = true
     startUp.unsent = unsentIn(this.project.cwd, this.working.journal)
+    if (node.peer === originalNodeOf(record)) {
+      const settings = await settingsIn(this.project.project, envFilesRead(this.project.cwd, this.working.journal), this.project.shared)
+      startUp.slot = node.slot
+      startUp.settings = fittingSettings(this.#withoutGiven(settings))
+    }
     const isLarge = totalBytes(changed.map(({ entry }) => entry)) > MAX_START_UP_BYTES
     if (isLarge) this.working.notePrepared(changed)
     if (!isLarge || reads.sent.length > 0) {
@@ -257,6 +289,25 @@ export class ScriptFolder {
     const different =
       left === undefined ? (await readsMissingIn(cwd, copies)).map(({ path }) => path) : await differencesFrom(left, cwd, journal, isOfJob)
     return await withoutListed(cwd, different)
+  }
+
+  /** Returns the settings of the user's that the script has looked for in vain, if the job has no original. */
+  async #missedSettings(): Promise<FileSetting[]> {
+    const { cwd } = this.project
+    const { journal } = this.working
+    const all = this.#withoutGiven(await readLeftSettings(join(this.#init.folder, 'model')))
+    const sought = await withoutListed(cwd, [
+      ...envFilesRead(cwd, journal),
+      ...all.flatMap(({ path }) => (journal.missed.has(join(cwd, path)) ? path : []))
+    ])
+    return settingsMissingIn(cwd, all).filter(({ path }) => sought.includes(path))
+  }
+
+  /** Leaves out the variables that the job has on every machine. */
+  #withoutGiven(settings: FileSetting[]): FileSetting[] {
+    const { env, shell } = this.#init.record.spec
+    const given = Object.keys({ ...env, ...shell?.values })
+    return settings.filter(({ name }) => !given.includes(name))
   }
 
   async #namePrivate(reads: StartUp['reads']): Promise<void> {

@@ -8,13 +8,13 @@ import { stat } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { quote } from '../../../common/text/index.ts'
 import { fingerprintOf, type MadePaths, type Read } from '../../../files/index.ts'
-import { contentDigestOf, type Journal, named, shareFlagsFor, totalBytes } from '../../../files/projects/index.ts'
+import { contentDigestOf, type FileSetting, type Journal, named, shareFlagsFor, totalBytes } from '../../../files/projects/index.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { MAX_NAMED } from './handover.ts'
 import { type Region, regionOf } from './region.ts'
 
 /** A finding has at most 60,000 characters. */
-const MAX_CHARACTERS = { made: 30_000, reads: 22_000, unsent: 4000 }
+const MAX_CHARACTERS = { made: 30_000, reads: 22_000, unsent: 4000, settings: 2000 }
 /** Larger results of earlier jobs are copied only if the job has a trainer on another machine. */
 const MAX_UNNEEDED_BYTES = 2 ** 26
 /** A fingerprint covers only the beginning of a larger file. Such files are hashed whole until they add up to `total`. */
@@ -31,6 +31,9 @@ export interface StartUp {
   region?: Region
   /** The first of the project's files that have not travelled. */
   unsent?: string[]
+  /** The slot of its trainer, and the settings that it has read in files such as `.env`. Only the original has them. */
+  slot?: string
+  settings?: FileSetting[]
 }
 
 export const startUpFinding = (stage: number): string => `start${stage}`
@@ -77,6 +80,10 @@ export async function readsMissingIn(folder: string, reads: StartUp['reads']): P
     else if (read.digest !== undefined && (await contentDigestOf(file, bytes)) !== read.digest) missing.push(read)
   }
   return missing
+}
+
+export function fittingSettings(settings: readonly FileSetting[]): FileSetting[] {
+  return within(MAX_CHARACTERS.settings, settings)
 }
 
 export function describeMissingReads(reads: StartUp['reads'], home: string, node: string): string {

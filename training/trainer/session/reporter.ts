@@ -209,6 +209,11 @@ export class Reporter {
     this.event({ type: 'log', level: 'warn', message, node: this.#node.peer })
   }
 
+  /** @see NodeClient.missedFiles */
+  get missedFiles(): string | undefined {
+    return this.#node.missedFiles()
+  }
+
   /** Fails the job, because its result would not be that of plain Python. It only warns if the user has accepted that. */
   difference(message: string): void {
     if (this.#run.job.spec.acceptDifferences) this.warn(message)

@@ -210,3 +210,58 @@ t.test('a job waits for the trainer that has its files outside the project, and 
   const message = /in \/home\/user\/out, and no other trainer can continue those files/
   t.match(await other.client.job(job), { state: 'failed', message }, (await b.run(`mesh logs ${job}`)).text)
 })
+
+const READS_SETTINGS = `import os, sys, time, torch, gradmesh
+for line in open(sys.argv[1]) if os.path.exists(sys.argv[1]) else []:
+    os.environ.setdefault(*line.strip().split("=", 1))
+decay, token = float(os.getenv("DECAY", 1.0)), os.getenv("HF_TOKEN")
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(6):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(8, 4), 4)):
+        for x in step:
+            while epoch == 2 and os.path.exists("/tmp/hold"):
+                print("holding", flush=True)
+                time.sleep(0.5)
+            model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    if epoch >= 3:
+        optimizer.param_groups[0]["lr"] *= decay
+print(f"result {model.bias.item():.5f}")
+`
+
+for (const [file, content, message] of [
+  ['.env', 'HF_TOKEN=hf_abcdefghijklmnopqrstuvwxyz\nDECAY=0.1\n', /takes DECAY from \.env .* pass --env DECAY=VALUE(?! --env)/],
+  ['local.cfg', 'DECAY=0.1\n', /uses local\.cfg, which has not travelled.* pass --share local\.cfg/],
+  ['.env', 'HF_TOKEN=hf_abcdefghijklmnopqrstuvwxyz\nWANDB_PROJECT=lab\n', undefined]
+] as const) {
+  t.test(`a job that loses the machine with ${file} ${message ? 'stops for a setting' : 'needs no token'}`, { ...options }, async t => {
+    const network = new Network(t, { python })
+    const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+    const [, other] = await startMesh([a, b], ['--python'])
+    a.write({ 'project/train.py': READS_SETTINGS, 'project/.gitignore': 'local.cfg\n', [`project/${file}`]: content })
+    const train = (out: string) => `mesh train train.py --threads 1 --trainers 2 --wait --out runs/${out} -- ${file}`
+    if (message && file === '.env') {
+      const run = (command: string) => a.run(command, { cwd: 'project' })
+      t.match(await run(train('whole')), { code: /[12]/, text: message }, 'without a cut')
+      const away = 'mesh train train.py --threads 1 --exclude a'
+      t.match(await run(`${away} -- .env`), { code: /[12]/, text: message }, 'without that machine')
+      const text = (await a.output([python, 'train.py', file], { cwd: 'project', env: { PYTHONPATH } })).trim()
+      t.match(await run(`${away} --env DECAY=0.1 -- .env`), { code: 0, text }, 'with the remedy')
+    }
+    const plain = message ? '' : await a.output([python, 'train.py', file], { cwd: 'project', env: { PYTHONPATH } })
+
+    await a.output('touch /tmp/hold')
+    const command = a.start(train('cut'), { cwd: 'project' })
+    const [, job] = await command.waitFor(/job (\w+), results in/)
+    await command.waitFor(/holding/)
+    a.powerOff()
+    await until('the end of the job', async () => (await other.client.job(job)).finished !== undefined, 240_000)
+    const { text } = await b.run(`mesh logs ${job}`)
+    t.match(await other.client.job(job), message ? { state: 'failed', message } : { state: 'done' }, text)
+    if (!message) t.match(text, plain.trim())
+  })
+}

@@ -174,7 +174,7 @@ export class Agreement implements TrainerComparison {
     const clauses = [`${this.#name} stays out of the job, because it does not agree with the main one in step ${step + 1}: ${difference}`]
     if (variables.length > 0) clauses.push(`among its variables, ${variables.join(', ')}`)
     if (own.platform !== reference.platform) clauses.push(`it runs ${own.platform}, and the main one ${reference.platform}`)
-    clauses.push(REMEDY)
+    clauses.push(this.#init.reporter.missedFiles ?? REMEDY)
     if (agreedAt !== undefined && step > agreedAt + 1)
       clauses.push(`its gradients have counted since it last agreed, in step ${agreedAt + 1}`)
     return clauses.join('; ')

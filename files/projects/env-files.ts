@@ -1,0 +1,67 @@
+/** Tells the settings in a file such as `.env` from its secrets. The file never travels, but a machine can learn whether it has the same settings. */
+import { readFileSync, realpathSync, statSync } from 'node:fs'
+import { basename, join } from 'node:path'
+import { parseEnv } from 'node:util'
+import { secretsIn, secretsInArguments } from '../../common/index.ts'
+import type { Journal } from './journal.ts'
+import { ifReachable, named } from './listing.ts'
+import { ENV_FILE } from './secret-files.ts'
+import { describesMachine, digestOfVariable, isNamedIn, mentionsOf } from './shell-variables.ts'
+
+const MAX_BYTES = 1e6
+/** A shorter value under a name such as `LABEL_KEY` is a setting. */
+const MIN_SECRET_LENGTH = 20
+
+/** A variable in a file of the project, with the digest of its value. */
+export interface FileSetting {
+  path: string
+  name: string
+  digest: number
+}
+
+/** Returns the variables in some files of a project that its code names. Secrets only open doors, so they are left out. */
+export async function settingsIn(project: string, paths: readonly string[], share?: readonly string[]): Promise<FileSetting[]> {
+  const settings = paths.flatMap(path =>
+    Object.entries(variablesIn(join(project, path))).flatMap(([name, value = '']): FileSetting[] =>
+      describesMachine(name) || isSecret(name, value) ? [] : [{ path, name, digest: digestOfVariable(name, value) }]
+    )
+  )
+  if (settings.length === 0) return []
+  const { names, words } = await mentionsOf({ project, share })
+  // Code that could not be read may name any.
+  return settings.filter(({ name }) => words.size === 0 || isNamedIn(names, name) || words.has(name.toUpperCase()))
+}
+
+/** Returns the paths of the files such as `.env` that a script has read through the links in its private copy `cwd`. */
+export function envFilesRead(cwd: string, journal: Journal): string[] {
+  // The user's own file may be a link to one elsewhere.
+  const isRead = (file: string): boolean => [file, ifReachable(() => realpathSync(file)) ?? file].some(path => journal.opened.has(path))
+  const files = [...journal.borrowed.keys()].filter(file => ENV_FILE.test(basename(file)) && file.startsWith(`${cwd}/`) && isRead(file))
+  return files.map(file => file.slice(cwd.length + 1))
+}
+
+/** Says that a script lacks some settings of the user's, and how to send them. */
+export function describeSettings(settings: readonly FileSetting[], home: string): string {
+  const files = [...new Set(settings.map(({ path }) => path))]
+  const names = [...new Set(settings.map(({ name }) => name))]
+  const flags = names.map(name => `--env ${name}=VALUE`).join(' ')
+  return `the script takes ${named(names)} from ${named(files)} on ${home}, and such a file never travels; pass ${flags}`
+}
+
+/** Returns the settings that a folder lacks, or has with other values. */
+export function settingsMissingIn(folder: string, settings: readonly FileSetting[]): FileSetting[] {
+  return settings.filter(({ path, name, digest }) => {
+    const value = variablesIn(join(folder, path))[name]
+    return value === undefined || digestOfVariable(name, value) !== digest
+  })
+}
+
+function isSecret(name: string, value: string): boolean {
+  return secretsInArguments([`${name}=${value}`]).length > 0 || (value.length >= MIN_SECRET_LENGTH && secretsIn(name, value).length > 0)
+}
+
+/** A virtual environment may have the same name, and a password manager may put a pipe there. */
+function variablesIn(file: string): NodeJS.Dict<string> {
+  const status = ifReachable(() => statSync(file))
+  return status?.isFile() && status.size <= MAX_BYTES ? parseEnv(ifReachable(() => readFileSync(file, 'utf8')) ?? '') : {}
+}
