@@ -149,12 +149,12 @@ def test_a_setting_that_needs_more_state_is_refused():
 
 
 DECAYING = """
-import sys, time, torch, gradmesh
+import sys, time, numpy, torch, gradmesh
 torch.manual_seed(0)
 model, data = torch.nn.Linear(3, 2), torch.randn(8, 3)
 optimizer = torch.optim.SGD(model.parameters(), 1.0)
 epochs, lr = int(sys.argv[1]), float(sys.argv[2])
-deadline = time.time() + 60.5
+deadline, best = time.time() + 60.5, numpy.float64(9)
 job = gradmesh.attach(model, optimizer, check=False)
 for epoch in job.epochs(epochs):
     optimizer.param_groups[0]["lr"] = lr
@@ -164,7 +164,7 @@ for epoch in job.epochs(epochs):
         optimizer.step()
         optimizer.zero_grad()
     lr *= 0.9
-    deadline += 1
+    deadline, best = deadline + 1, best - 1
 torch.save(model.state_dict(), "weights.pt")
 """
 

@@ -75,10 +75,13 @@ class StartingValues:
 def _text_of_numbers(value: Any) -> str | None:
     """Returns None for what is no setting. A string is usually the name or the folder of one run."""
     plain = None if isinstance(value, str) or getattr(value, "is_meta", False) else plain_value(value)
-    if plain is None or plain == [] or _is_time(plain):
+    if plain is None or _is_time(plain):
         return None
-    text = text_of(plain)
-    return text if len(text) <= _MAX_CHARACTERS else None
+    with contextlib.suppress(OverflowError):
+        text = text_of(plain)
+        # An empty list is about to collect results.
+        return text if text != "()" and len(text) <= _MAX_CHARACTERS else None
+    return None
 
 
 def _is_time(value: Any) -> bool:
