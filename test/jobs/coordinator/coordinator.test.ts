@@ -60,6 +60,7 @@ function world(trainers: number, own: Environment = {}) {
       alive: () => own.alive ?? ['a', 'b'],
       members: () => (own.left ?? []).map(peer => ({ peer, state: 'left' })),
       missing: () => [],
+      records: { get: () => undefined },
       capabilities: (peer: string) => (peer === own.full ? { labels: {}, storageFault: 'the disk is full' } : undefined),
       hostName: (peer: string) => `host-${peer}`
     },
