@@ -13,7 +13,6 @@ from .model.buffers import preserving_buffers
 from .model.pretrained import is_processor
 from .node.channel import bytes_of
 from .node.program import generator_states
-from .script.checks.counters import is_time_of_process
 from .script.checks.log_rules import LoggedPart
 from .script.checks.range_arguments import refusing_range
 from .script.evaluation import MAX_SHARED_FLOATS, Batches, Evaluators
@@ -28,6 +27,7 @@ from .script.process.launchers import run_command
 from .script.step import Computation, Step
 from .script.step_logs import StepLogs
 from .script.trainers.logged import numbers_in
+from .script.variables.clocks import is_time_of_process
 from .waits import script_clock
 from .wording import other_commands, ranks_flag
 

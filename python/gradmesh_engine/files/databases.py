@@ -131,9 +131,9 @@ def _remembered(name: str) -> Callable[..., Any]:
     return call
 
 
-for _name in _REGISTERING:
-    if hasattr(sqlite3.Connection, _name):
-        setattr(Connection, _name, _remembered(_name))
+for method in _REGISTERING:
+    if hasattr(sqlite3.Connection, method):
+        setattr(Connection, method, _remembered(method))
 
 
 @functools.cache

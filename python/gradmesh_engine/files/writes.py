@@ -67,7 +67,7 @@ def writes_of_thread() -> int:
 
 def files_read() -> list[str]:
     """Returns the files of its project that the script has opened for their content."""
-    return [] if _installed is None else list(_installed._read)
+    return [] if _installed is None else list(_installed.read_paths)
 
 
 @functools.cache
@@ -116,7 +116,7 @@ class Writes:
         self.originals = tuple(folder.removeprefix(self.journal.root) for folder in self.folders[:1])
         self.outside = OutsideWrites(self.journal, arguments)
         self._overlay: Overlay | None = None
-        self._read: set[str] = set()
+        self.read_paths: set[str] = set()
         self.earlier = EarlierResults(self.journal, self.folders[0], is_starting=notes_misses or made is not None)
         if notes_misses:
             self.earlier.left_behind.load()
@@ -281,12 +281,12 @@ class Writes:
                     self.outside.add(real)
 
     def _note_read(self, given: str, may_be_sought: bool = False) -> None:
-        if len(self._read) >= _MAX_NOTED_READS:
+        if len(self.read_paths) >= _MAX_NOTED_READS:
             return
         with contextlib.suppress(OSError):
             path = os.path.abspath(given)
-            if path not in self._read and path.startswith(self.folders[:1]):
-                self._read.add(path)
+            if path not in self.read_paths and path.startswith(self.folders[:1]):
+                self.read_paths.add(path)
                 real = os.path.realpath(path)
                 if not self.journal.has("rewritten", real):
                     self.journal.add("opened", real, 1000 * time.time())

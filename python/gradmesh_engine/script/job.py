@@ -20,7 +20,6 @@ from ..errors import UsageError
 from ..node.program import seed_generators
 from ..user_code import user_frames
 from ..waits import script_clock
-from .checks.counters import is_time_of_process
 from .checks.range_arguments import refusing_range
 from .evaluation import Batches, Evaluators, evaluate, from_main, gather
 from .gradients import collectives
@@ -35,6 +34,7 @@ from .state.decisions import Score
 from .step import Step, StepRunner
 from .trainers.stages import Stage
 from .trainers.trainer import Limits, LoneTrainer
+from .variables.clocks import is_time_of_process
 
 # A script with short epochs may accumulate its gradients over several of them.
 _MAX_ACCUMULATED_STEPS = 8

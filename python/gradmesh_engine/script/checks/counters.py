@@ -5,7 +5,6 @@ import contextlib
 import math
 import numbers
 import sys
-import time
 from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -22,6 +21,7 @@ from ...data.generators import is_generator, set_state, state_of
 from ...introspection import Walk, is_numpy_array, is_writable_map, refill, storage_address
 from ...step.noise import ConstantNoise
 from ...user_code import has_user_class, is_user_file, user_frames
+from ..variables.clocks import is_time_of_process
 from .large_arrays import LargeArrays
 from .replay import Replay, can_replay, replay_of
 
@@ -37,7 +37,6 @@ _BYTES_PER_ITEM = 128
 _MAX_NUMBERS = 2000
 # Copying more of the script's tensors than this takes longer than watching for writes to them.
 _MAX_SAVED_BYTES = 2**24
-_CLOCK_STARTS = {time.time: time.time(), time.monotonic: time.monotonic()}
 
 
 @contextlib.contextmanager
@@ -327,11 +326,6 @@ def _restore_unwatched(tensor: torch.Tensor, values: torch.Tensor, version: int)
     is_private = not tensor.is_cpu or (tensor.untyped_storage().resizable() and not tensor.is_shared())
     if is_private or version_of(tensor) != version:
         _restore_tensor(tensor, values)
-
-
-def is_time_of_process(value: float) -> bool:
-    """Whether a clock has shown this value since the process started."""
-    return isinstance(value, float) and any(start <= value <= clock() for clock, start in _CLOCK_STARTS.items())
 
 
 def is_counter(value: Any) -> bool:

@@ -17,8 +17,8 @@ from ...files.audit import own_work
 from ...files.writes import files_read
 from ...node.settings import Settings
 from ...user_code import user_source_lines
-from ..checks.counters import is_time_of_process
 from ..variables.carried import Entry
+from ..variables.clocks import is_time_of_process
 from ..variables.places import Path, name_of
 from .setting_places import plain_value, text_of
 
