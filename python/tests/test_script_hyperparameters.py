@@ -169,6 +169,106 @@ torch.save(model.state_dict(), "weights.pt")
 """
 
 
+STARTS = """
+import sys, time, torch, gradmesh
+model = torch.nn.Linear(3, 2)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+given = dict(argument.split("=") for argument in sys.argv[1:])
+phase, stages = given.get("phase", "warm"), given.get("stages", "first,second").split(",")
+limit = float(given["limit"]) if "limit" in given else None
+latest = f"run-{time.time_ns()}"
+state = {"loss": given.get("loss", "square"), "noise": float(given.get("noise", 1)), "name": latest}
+job = gradmesh.attach(model, optimizer, state, check=False)
+for epoch in job.epochs(3):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(8, 3), 4)):
+        for batch in step:
+            getattr(model(batch), state["loss"])().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    phase, stages, limit, latest = phase + "er", stages[1:], (limit or 8) / 2, latest + "+"
+    state["noise"] /= 2
+torch.save([state, latest], "result.pt")
+"""
+
+
+@pytest.fixture(scope="module")
+def started():
+    with LocalJob(STARTS, scriptArgs=[]) as job:
+        return saved_by(job.run(3)) | {"newHyperparameters": True}
+
+
+@pytest.mark.parametrize(
+    ("argument", "message"),
+    [
+        ("phase=cold", "phase = 'cold' instead of another value, .* with 'warmer'"),
+        ("stages=third", r"stages = \['third'\] instead of another value, .* with \['second'\]"),
+        ("limit=2", "limit = 2 instead of None, .* with 4"),
+        ("noise=3", r"dict\['noise'\] = 3 instead of 1, .* with 0.5"),
+    ],
+)
+def test_no_restored_value_replaces_a_changed_argument(started, argument, message):
+    with pytest.raises(ScriptError, match=message), LocalJob(STARTS, scriptArgs=[argument], **started):
+        pass
+
+
+def test_a_changed_string_of_an_attached_object_applies_and_the_name_of_the_run_stays(started):
+    assert not {"warm", "square"} & {text.strip("'") for text in started["resumed"]["hyperparameters"].values()}
+    begun = time.time_ns()
+    with LocalJob(STARTS, scriptArgs=["loss=abs"], **started) as job:
+        job.finish()
+        state, latest = torch.load(job.folder / "result.pt")
+    assert (state["loss"], state["noise"], latest) == ("abs", 1 / 8, state["name"] + "+++")
+    assert int(state["name"].removeprefix("run-")) < begun
+
+
+HOOKS = {
+    "transformers": """
+import sys, torch, transformers, gradmesh.hf
+class Cooling(transformers.TrainerCallback):
+    def __init__(self):
+        self.heat, self.table = float(sys.argv[1]), {"factor": float(sys.argv[2]), "calls": 0}
+    def on_step_end(self, *_, **__):
+        self.heat *= self.table["factor"]
+        self.table["calls"] += 1
+class Own(gradmesh.hf.Trainer):
+    def compute_loss(self, model, inputs, **_):
+        return model(inputs["input"]).square().mean()
+arguments = transformers.TrainingArguments("out", max_steps=int(sys.argv[3]), use_cpu=True, save_strategy="no", disable_tqdm=True)
+Own(torch.nn.Linear(1, 1), arguments, train_dataset=[{"input": x} for x in torch.ones(56, 1)], callbacks=[Cooling()]).train()
+""",
+    "lightning": """
+import sys, torch, lightning, gradmesh.lightning
+class Cooling(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+        self.heat, self.table = float(sys.argv[1]), {"factor": float(sys.argv[2]), "calls": 0}
+    def training_step(self, batch):
+        return self.heat * self.layer(batch).square().mean()
+    def on_train_batch_end(self, *_):
+        self.heat *= self.table["factor"]
+        self.table["calls"] += 1
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+trainer = lightning.Trainer(max_steps=int(sys.argv[3]), strategy=gradmesh.lightning.Strategy(), accelerator="cpu", logger=False)
+trainer.fit(Cooling(), torch.utils.data.DataLoader(torch.ones(56, 1), 8))
+""",
+}
+
+
+@pytest.mark.parametrize("framework", HOOKS)
+def test_the_restored_state_of_a_hook_never_replaces_a_changed_argument(framework):
+    pytest.importorskip(framework)
+    with LocalJob(HOOKS[framework], scriptArgs=["1", "0.5", "4"]) as job:
+        saved = saved_by(job.run(2)) | {"newHyperparameters": True}
+    for arguments, message in ((["2", "0.5", "4"], r"Cooling.heat = 2 instead of 1,"), (["1", "0.9", "4"], r"\['factor'\] = 0.9 instead")):
+        with pytest.raises(ScriptError, match=message), LocalJob(HOOKS[framework], scriptArgs=arguments, **saved):
+            pass
+    with LocalJob(HOOKS[framework], scriptArgs=["1", "0.5", "5"], **saved) as job:
+        job.finish()
+        assert job.warnings == []
+
+
 def test_a_restored_variable_never_replaces_a_changed_argument(tmp_path, monkeypatch):
     with LocalJob(DECAYING, scriptArgs=["3", "0.1"]) as job:
         saved = saved_by(job.run(3))

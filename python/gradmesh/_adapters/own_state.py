@@ -82,9 +82,9 @@ class OwnState:
             mentioned = {name for variables in outer.values() for name in variables.names}
             for label, variables in outer.items():
                 self._add_attributes(label, variables, mentioned)
-        self._initial = {label: self._fingerprint(value) for label, value in self._values()}
-        self._initial_objects = {label: value for label, value in self._values() if _has_state(value) or _is_array(value)}
-        self._initial_marks = {label: _mark(value) for label, value in self._values()}
+        self._initial = {label: self._fingerprint(value) for label, value in self.values()}
+        self._initial_objects = {label: value for label, value in self.values() if _has_state(value) or _is_array(value)}
+        self._initial_marks = {label: _mark(value) for label, value in self.values()}
         self._has_hooks = any(own is not model or name.startswith("on_") for own in (*owners, *declaring) for name in own_methods(own))
         self._left_out: set[str] = set()
         # The values that some block writes again without changing them, and those that have been taken from the main trainer.
@@ -164,7 +164,7 @@ class OwnState:
 
     def state_dict(self) -> dict[str, Any]:
         values = {}
-        for label, value in self._values():
+        for label, value in self.values():
             if label in self._left_out or self._fingerprint(value) == self._initial.get(label, _ABSENT):
                 continue
             stored = self._storable(label, value)
@@ -186,7 +186,7 @@ class OwnState:
         group = job.runner.group() if self._has_hooks and takes_steps_together() else None
         if group is None or group[1] <= 1:
             return
-        values = {label: value for label, value in self._values() if label not in self._left_out}
+        values = {label: value for label, value in self.values() if label not in self._left_out}
         marks = {label: mark for label, value in values.items() if (mark := _mark(value)) != self._initial_marks.get(label)}
         digest = torch.tensor(divmod(zlib.crc32(repr(marks).encode()), 2**16), dtype=torch.float64, device="cpu")
         count, total, squares = group[0](torch.cat([digest**power for power in range(3)])).view(3, -1)
@@ -262,12 +262,12 @@ class OwnState:
         # Reading a tensor waits for the GPU, so the values themselves are compared ever more rarely.
         is_thorough = self._blocks[reason].bit_count() == 1
         # This keeps the objects alive, whose ids are in the stamps.
-        values = dict(self._values())
+        values = dict(self.values())
         stamps = {label: _stamp(value, self._shared) for label, value in values.items()}
         fingerprints = {label: self._fingerprint(value) for label, value in values.items() if is_thorough}
         yield values
         skipped = self._left_out | combined()
-        for label, value in self._values():
+        for label, value in self.values():
             if label in skipped:
                 continue
             is_touched = _stamp(value, self._shared) != stamps.get(label, _ABSENT)
@@ -293,7 +293,8 @@ class OwnState:
             say = logger.warning if is_of_library else report_difference
             say(f"{label} {reason}; if the training depends on it, check the script with mesh verify")
 
-    def _values(self) -> Iterator[tuple[str, Any]]:
+    def values(self) -> Iterator[tuple[str, Any]]:
+        """Yields the attributes and variables that are watched, with their labels."""
         for label, holder in self._holders.items():
             for name, value in holder.read().items():
                 is_shared = id(value) in self._shared and value is not None
@@ -323,7 +324,7 @@ class OwnState:
     def _load(self, values: dict[str, Any]) -> None:
         # The hooks that a new trainer runs on its way may have changed what is still unchanged on the others.
         unchanged = {label: ("value", first) for label, first in self._initial.items() if isinstance(first, _SCALARS)}
-        present = dict(self._values())
+        present = dict(self.values())
         for label, (kind, stored) in ({name: own for name, own in unchanged.items() if name in present} | values).items():
             self._set(label, kind, stored)
 

@@ -46,6 +46,12 @@ class TrainerProgress(FrameworkState):
     def modules(self) -> list[Any]:
         return self.own.modules()
 
+    def configured_objects(self) -> list[Any]:
+        return list(self._callbacks().values())
+
+    def hook_values(self) -> dict[str, Any]:
+        return dict(self.own.values())
+
     def add_evaluation(self, loader: Any) -> None:
         self.draws.add(loader)
         sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)

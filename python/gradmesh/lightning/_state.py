@@ -51,6 +51,9 @@ class TrainerProgress(FrameworkState):
     def configured_objects(self) -> list[Any]:
         return list(self._trainer.callbacks)
 
+    def hook_values(self) -> dict[str, Any]:
+        return dict(self.own.values())
+
     def schedulers(self) -> list[Any]:
         return compat.averaging_schedulers(self._trainer)
 

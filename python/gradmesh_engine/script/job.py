@@ -159,8 +159,7 @@ class Job:
         state.begin(count, max_steps)
         if self.trainer.is_on_mesh:
             state.hyperparameters.begin(is_time_of_process)
-        if self._carries_variables:
-            state.starting_values.begin(state.variables.begin(self.trainer.output_dir))
+            state.starting_values.begin(state.variables.begin(self.trainer.output_dir) if self._carries_variables else {})
         # The trainer may add hooks that read the state, in which the gradients must count as used.
         state.attached.watch.begin()
         with script_clock.counting(times=0):

@@ -69,6 +69,10 @@ class FrameworkState(ABC):
         """Returns the callbacks whose settings this state may replace."""
         return []
 
+    def hook_values(self) -> dict[str, Any]:
+        """Returns the attributes and variables of the script's hooks, which this state replaces once they have changed."""
+        return {}
+
     def modules(self) -> list[nn.Module]:
         """Returns the modules that this state includes once they have changed."""
         return []

@@ -20,6 +20,7 @@ from ...node.settings import Settings
 from ...user_functions import signature_of
 from ..objects.attached import Attached
 from .setting_places import Place, find_places, text_of
+from .typed_inputs import is_typed
 
 _FLAG = "--new-hyperparameters"
 # A scheduler has these copies of its optimizer's rates.
@@ -51,6 +52,7 @@ class Hyperparameters:
 
     def __init__(self, attached: Attached, settings: Settings) -> None:
         self._attached = attached
+        self._arguments = settings.script_args
         self._resumed = settings.resumed if settings.resumed is not None and settings.resumed["stage"] == settings.stage else None
         self.applied_by = self._resumed["job"] if self._resumed is not None and settings.new_hyperparameters else None
         self.notice: str | None = None
@@ -75,7 +77,7 @@ class Hyperparameters:
         """Returns the values with which the job trains, for its checkpoints."""
         if self._resumed is not None and self.applied_by is None:
             return self._resumed.get("hyperparameters")
-        return {label: text_of(value) for label, value in self._wanted.items()}
+        return {label: self._places[label].recorded(value) for label, value in self._wanted.items()}
 
     def after_load(self, mark: str | None) -> None:
         """Compares the attached objects, which have just got a state with this mark, with what the script had set."""
@@ -84,6 +86,7 @@ class Hyperparameters:
         recorded = self._resumed.get("hyperparameters", {})
         candidates = ((label, _Change(place, place.read(), self._wanted[label])) for label, place in self._places.items())
         changes = [change for label, change in candidates if _is_edit(change, recorded.get(label))]
+        changes = [own for own in changes if not own.place.may_be_name(own.wanted) or is_typed(own.wanted, self._arguments)]
         named = list(dict.fromkeys(str(change) for change in changes if change.place.key not in _COPIES))
         if not named:
             return
@@ -107,8 +110,8 @@ def _set_by_script(place: Place) -> Any:
 
 
 def _is_edit(change: _Change, recorded: str | None) -> bool:
-    place, saved = change.place, text_of(change.saved)
-    if change.saved is None or text_of(change.wanted) in (saved, recorded):
+    place, saved = change.place, change.place.recorded(change.saved)
+    if change.saved is None or place.recorded(change.wanted) in (saved, recorded):
         return False
     if isinstance(place.owner, Optimizer) and place.key == "lr":
         return "initial_lr" not in place.holder

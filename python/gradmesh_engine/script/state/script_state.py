@@ -55,7 +55,7 @@ class ScriptState:
         self.decisions = Decisions(empty_steps=settings.first_step)
         self.frozen = FrozenParameters(attached, settings)
         self.variables = CarriedVariables(attached)
-        self.starting_values = StartingValues(settings)
+        self.starting_values = StartingValues(attached, settings)
         self.step_start = StepStart(attached, self.frozen, is_enabled=settings.source != "")
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""
@@ -215,8 +215,8 @@ class ScriptState:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
         self.variables.are_between_epochs = "variablesBetweenEpochs" in state
         self.variables.load_state_dict(state.get("variables", {}), is_in_epoch=self.epoch is not None)
-        self.starting_values.after_load(state.get("variables", {}), state.get("hyperparametersOf"))
         self.hyperparameters.after_load(state.get("hyperparametersOf"))
+        self.starting_values.after_load(state.get("variables", {}), state.get("hyperparametersOf"))
         self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
         self.reading.step_size = state.get("stepSize", self.reading.step_size)
         self.reading.epoch_offset = state.get("epochOffset", 0)

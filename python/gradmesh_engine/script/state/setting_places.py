@@ -15,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from ...user_code import has_user_class
 from ..objects.object_state import PlainObject
+from .typed_inputs import short_digest
 
 # These keys of a group choose a kernel, usually by the device, and the saved state suits only its own kernel.
 _NO_SETTINGS = ("params", "param_names", "fused", "foreach", "capturable", "differentiable")
@@ -44,6 +45,14 @@ class Place:
     def read(self) -> Any:
         return plain_value(self.holder.get(self.key))
 
+    def may_be_name(self, value: Any) -> bool:
+        """Outside an optimizer or a scheduler, a string may be a secret, or the name or the folder of one run."""
+        return isinstance(value, str) and not isinstance(self.owner, Optimizer | LRScheduler)
+
+    def recorded(self, value: Any) -> str:
+        """Returns what a checkpoint's manifest has of a value."""
+        return f"#{short_digest(value)}" if self.may_be_name(value) else text_of(value)
+
     def write(self, value: Any) -> None:
         if isinstance(self.holder[self.key], torch.Tensor):
             self.holder[self.key].fill_(value)
@@ -51,16 +60,24 @@ class Place:
             self.holder[self.key] = copy.copy(value)
 
 
-def find_places(objects: Sequence[Any]) -> dict[str, Place]:
-    """Returns the places by labels such as `SGD.param_groups[0].lr`."""
+def named_owners(objects: Sequence[Any]) -> dict[str, Any]:
+    """Returns the objects by names such as `SGD` and `dict#2`."""
     owners = {id(owner): owner for owner in (value.target if isinstance(value, PlainObject) else value for value in objects)}
-    places: dict[str, Place] = {}
+    named: dict[str, Any] = {}
     numbers: Counter[str] = Counter()
     for owner in owners.values():
         name = type(owner).__name__
         numbers[name] += 1
-        name += f"#{numbers[name]}" if numbers[name] > 1 else ""
-        for path in _group_paths(owner) if isinstance(owner, Optimizer) else _paths_in(owner, (), set(owners)):
+        named[f"{name}#{numbers[name]}" if numbers[name] > 1 else name] = owner
+    return named
+
+
+def find_places(objects: Sequence[Any]) -> dict[str, Place]:
+    """Returns the places by labels such as `SGD.param_groups[0].lr`."""
+    owners = named_owners(objects)
+    places: dict[str, Place] = {}
+    for name, owner in owners.items():
+        for path in _group_paths(owner) if isinstance(owner, Optimizer) else _paths_in(owner, (), set(map(id, owners.values()))):
             places[name + "".join(f".{key}" if isinstance(key, str) else f"[{key}]" for key in path)] = Place(owner, path)
     return places
 
@@ -83,9 +100,7 @@ def _paths_in(holder: Any, path: tuple[str | int, ...], seen: set[int]) -> Itera
     if len(path) >= _MAX_DEPTH or isinstance(holder, torch.nn.Module) or (isinstance(holder, dict | list) and len(holder) > _MAX_ITEMS):
         return
     for key, value in _items_of(holder).items():
-        # Outside a scheduler, a string is usually the name or the folder of one run.
-        is_name = isinstance(value, str) and not isinstance(holder, LRScheduler)
-        if is_name or isinstance(value, torch.Tensor) or not isinstance(key, str | int) or id(value) in seen:
+        if isinstance(value, torch.Tensor) or not isinstance(key, str | int) or id(value) in seen:
             continue
         if plain_value(value) is not None:
             if not isinstance(holder, list):
