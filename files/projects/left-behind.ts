@@ -16,16 +16,16 @@ import { isOpaqueFolder, isPrivateName } from './never-sent.ts'
 import { IgnoreRules } from './rules.ts'
 import { isRunFolder } from './run-folders.ts'
 import { hasSecretContent } from './secret-files.ts'
-import { quickDigestOf } from './status.ts'
+import { MAX_DIGESTED_BYTES, quickDigestOf } from './status.ts'
 
 /** The shallowest entries are described. */
 const MAX_DESCRIBED = 20_000
-/** Most jobs never need a description that is not compared, so it must not delay their start. */
+/** Most jobs with an original never need the description, so it must not delay their start. */
 const MAX_UNCOMPARED = 1000
 /** A folder with more entries holds data, and any of them shows that a machine lacks that. */
 const MAX_NAMES = 200
 /** Files are hashed whole until they add up to this. The others are compared by samples. */
-const MAX_HASHED_BYTES = 2 ** 29
+const MAX_HASHED_BYTES = { compared: 2 ** 29, uncompared: 2 ** 25 }
 
 /** For the key of each path: a file's size with its whole or sampled digest, or a folder. */
 export type LeftBehind = Record<string, { bytes: number; digest?: string | undefined; isWhole: boolean } | LeftFolder>
@@ -42,7 +42,7 @@ interface LeftFolder {
 export interface Detail {
   /** Whether the script can make use of the names in folders. */
   withNames?: boolean
-  /** Whether machines compare their copies with the description. Otherwise it serves only a main trainer that replaces the original. */
+  /** Whether all that a script misses counts. Otherwise that holds only for a main trainer that replaces the original. */
   isCompared?: boolean
 }
 
@@ -63,12 +63,13 @@ export async function describeLeftBehind(
   const ways = new Set(withNames ? queue.flatMap(({ path }) => [...parentsOf(path), path]) : [])
   for (const [parent, paths] of Map.groupBy(ways, dirname))
     described[keyOf(parent === '.' ? '' : parent)] = { entries: 0, ...namesOf(paths) }
-  let budget = MAX_HASHED_BYTES
+  let budget = MAX_HASHED_BYTES[isCompared ? 'compared' : 'uncompared']
   for (const entry of queue) {
     const { path, type, bytes, modified } = entry
     const file = join(project, path)
-    if (type === 'file' && !isCompared) described[keyOf(path)] = { bytes, isWhole: false }
-    else if (type === 'file' && !hasSecretContent(file, entry)) {
+    if (type === 'file' && hasSecretContent(file, entry)) {
+      if (!isCompared) described[keyOf(path)] = { bytes, isWhole: false }
+    } else if (type === 'file') {
       const isWhole = bytes <= budget
       if (isWhole) budget -= bytes
       described[keyOf(path)] = { bytes, isWhole, digest: await contentDigestOf(file, bytes, isWhole) }
@@ -143,7 +144,7 @@ export function shareFlagsFor(paths: readonly string[]): string {
 
 /** Returns undefined if the file cannot be read. */
 export async function contentDigestOf(file: string, bytes: number, isWhole = true): Promise<string | undefined> {
-  if (!isWhole) return quickDigestOf(file, bytes)
+  if (!isWhole || bytes <= MAX_DIGESTED_BYTES) return quickDigestOf(file, bytes)
   const hash = createHash('sha256')
   try {
     for await (const chunk of createReadStream(file, { highWaterMark: 2 ** 20 })) hash.update(chunk)

@@ -102,6 +102,8 @@ def describe_error(error: BaseException, source: str | None) -> Failure:
     """Returns the reply for an exception. Paths in the folder `source`, which holds the model's code, are shown relative to it."""
     if isinstance(error, UsageError) and error.__context__ is not None and disks.explains(error, source):
         return {"kind": "usage", "message": f"{error}{_FULL_DISK}"}
+    if isinstance(error, UsageError) and _WORKER_ERROR.match(str(error)):
+        return {"kind": "usage", "message": _original_error(error)[0].partition(": ")[2].strip()}
     if isinstance(error, UsageError | IneligibleNodeError):
         return {"kind": "usage" if isinstance(error, UsageError) else "ineligible", "message": str(error)}
     if isinstance(error, AbortedError):

@@ -31,6 +31,7 @@ Kind = Literal[
     "needed",
     "discarded",
     "gone",
+    "tracked",
     "linked",
     "temporary",
     "commands",

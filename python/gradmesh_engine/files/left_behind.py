@@ -7,12 +7,14 @@ it stops. At its start it may still download what it has missed, so that is judg
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import json
 import linecache
 import os
 import re
 import shlex
+import stat
 import sys
 import traceback
 from collections.abc import Callable, Iterator
@@ -35,6 +37,8 @@ _LISTING_PROGRAMS = {"rm", "tar", "zip", "find", "ls"}
 _PATCHES = ("gradmesh_engine.files.", "gradmesh_engine.compat.folders", "gradmesh_engine.compat.redirection")
 # A script fills such a folder itself, though perhaps not with all that the user has there.
 _DOWNLOADS = re.compile(r"(^|/)\.?(data|datasets?|caches?|downloads?)(/|$)", re.IGNORECASE)
+# files/projects/status.ts takes the same samples of a file.
+_SAMPLES, _SAMPLE_BYTES = 4, 2**14
 
 
 class LeftBehind:
@@ -60,6 +64,10 @@ class LeftBehind:
         # The paths at which the user's files no longer matter, and the files that lack the user's part before their own.
         self._replaced: set[str] = set()
         self._continued: set[str] = set()
+        # The time of the submission, the files that have been compared with the user's, and those that have differed at the start.
+        self._submitted = 0.0
+        self._compared: set[str] = set()
+        self._different: set[str] = set()
 
     def __bool__(self) -> bool:
         return bool(self._described)
@@ -69,6 +77,37 @@ class LeftBehind:
         self.load(is_main)
         if is_main and self:
             self._replaced.update(path.removeprefix(self._project) for path in self._journal.paths("gone"))
+
+    def compare_from(self, submitted: float) -> None:
+        """Begins to compare the files that the script reads with the user's, unless they have changed since the job was submitted."""
+        self._submitted = submitted
+
+    def compare(self, given: str) -> None:
+        """Gets a file that the script opens to read it. This machine may have another copy at the project's path."""
+        if not (self._submitted and self._stored):
+            return
+        with contextlib.suppress(OSError):
+            path = os.path.abspath(given).removeprefix(self._project)
+            wanted = self._stored.get(_key_of(path), {})
+            if "digest" not in wanted or path in self._compared:
+                return
+            if not self._is_other_copy(self._project + path, wanted):
+                self._compared.add(path)
+            elif self._needs is not None:
+                self._different.add(path)
+            else:
+                _stop(path, "of which this machine has another copy")
+
+    def _is_other_copy(self, file: str, wanted: dict[str, Any]) -> bool:
+        status, real = os.stat(file), os.path.realpath(file)
+        # Any other link leads to what `--share` has brought.
+        is_of_machine = real == file or real == os.path.realpath(file.removeprefix(self._journal.root))
+        if not (is_of_machine and stat.S_ISREG(status.st_mode)) or status.st_mtime > self._submitted:
+            return False
+        if status.st_size == wanted["bytes"] and _digest_of(file, status.st_size, wanted["isWhole"]) == wanted["digest"]:
+            return False
+        is_borrowed = any(f"{file}/".startswith(f"{other}/") for other in self._journal.paths("borrowed"))
+        return is_borrowed and file not in self._journal.paths("tracked") | self._journal.paths("rewritten")
 
     def load(self, is_main: bool = False) -> None:
         path = os.path.join(self._journal.job_folder, "model", "left-behind.json")
@@ -83,6 +122,7 @@ class LeftBehind:
         needs, self._needs = self._needs or {}, None
         with own_work():
             lacking = [path for path, may_be_made in needs.items() if not (may_be_made and self._is_made(path))]
+            lacking += [path for path in self._different if not self._journal.has("rewritten", self._project + path)]
             self._journal.add_all("needed", {self._project + path: 0 for path in lacking})
 
     def end_start(self) -> None:
@@ -235,10 +275,22 @@ def _key_of(path: str) -> str:
     return base64.urlsafe_b64encode(hashlib.sha256(os.fsencode(path)).digest())[:12].decode()
 
 
-def _stop(path: str) -> None:
+def _digest_of(path: str, size: int, is_whole: bool) -> str:
+    digest = hashlib.sha256()
+    with open(path, "rb") as file:
+        if is_whole or size <= _SAMPLES * _SAMPLE_BYTES:
+            while chunk := file.read(2**20):
+                digest.update(chunk)
+        else:
+            for index in range(_SAMPLES):
+                file.seek(round(index * (size - _SAMPLE_BYTES) / (_SAMPLES - 1)))
+                digest.update(file.read(_SAMPLE_BYTES))
+    return digest.hexdigest()[:16]
+
+
+def _stop(path: str, cause: str = "which has not travelled") -> None:
     stop_script(
-        f"the script uses {path}, which has not travelled; pass --share {shlex.quote(path)}, "
-        "or list it in .meshignore if the script does not need yours"
+        f"the script uses {path}, {cause}; pass --share {shlex.quote(path)}, or list it in .meshignore if the script does not need yours"
     )
 
 

@@ -233,6 +233,7 @@ class Writes:
             self._made.add(os.path.abspath(path), is_folder=False)
         if not flags & _WRITE_FLAGS:
             self._awaited.wait_for(path)
+            self.earlier.left_behind.compare(path)
         elif os.path.isdir(path) and not self._is_saved(os.path.join(os.path.realpath(path), "")):
             # `tempfile` passes the folder to `open`. The file has an event of its own, unless it has no name.
             _counts.writes = writes_of_thread() + 1

@@ -286,9 +286,8 @@ export class ScriptFolder {
     const left = await readLeftBehind(join(this.#init.folder, 'model'))
     const isOwnCopy = (file: string): boolean => journal.opened.has(file) && !journal.rewritten.has(file) && existsSync(file)
     const copies = reads.filter(({ path, isSent }) => !isSent && !isOfJob(path) && isOwnCopy(join(cwd, path)))
-    const different =
-      left === undefined ? (await readsMissingIn(cwd, copies)).map(({ path }) => path) : await differencesFrom(left, cwd, journal, isOfJob)
-    return await withoutListed(cwd, different)
+    const ofOriginal = left === undefined ? (await readsMissingIn(cwd, copies)).map(({ path }) => path) : []
+    return await withoutListed(cwd, [...new Set([...ofOriginal, ...(await differencesFrom(left ?? {}, cwd, journal, isOfJob))])])
   }
 
   /** Returns the settings of the user's that the script has looked for in vain, if the job has no original. */

@@ -89,6 +89,7 @@ class WatchedFiles(ScriptFiles):
         self._left_behind = self._writes.earlier.left_behind
         if self._is_away:
             self._left_behind.follow()
+            self._left_behind.compare_from(start["submittedMs"] / 1000)
         self._writes.install()
         self._overlay = self._writes.make_overlay(start["submittedMs"] / 1000, is_trial=start["role"] == "trial")
         self._is_owner = start["role"] == "owner"
