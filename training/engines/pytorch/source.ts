@@ -23,6 +23,7 @@ import {
   type PrivateFolder,
   type PrivateFolderInit,
   type ProjectOptions,
+  readArchiveIndex,
   settingsIn,
   surveyProject,
   WORK_FOLDER
@@ -137,7 +138,10 @@ export async function packScript(
     { name: codeFileName(script), content: code },
     { name: PROJECT_FILE, content: archive }
   ]
-  if (parseModuleName(script) === undefined) return files(await packSource(script), await read(join(dirname(script), PROJECT_FILE)))
+  if (parseModuleName(script) === undefined) {
+    const stored = files(await packSource(script), await read(join(dirname(script), PROJECT_FILE)))
+    return options?.describesUnsent ? [...stored, ...(await describeUnsentOfRun(script, options))] : stored
+  }
   const file = runsModule(script) ? basename(script) : relative(project, script)
   const { entries, summary, unsent, envFiles } = await surveyProject(project, options)
   if (!runsModule(script)) await checkScriptTravels(project, file, entries)
@@ -145,11 +149,26 @@ export async function packScript(
   const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, adapts, files: [] }
   const archive = archiveOfFolder(project, entries, await commitOf(project))
   const packed = files(Buffer.from(JSON.stringify(code)), await buffer(archive).catch(forbidden))
-  if (!options?.describesUnsent) return packed
+  return options?.describesUnsent ? [...packed, ...(await describeUnsent(project, { unsent, envFiles }, options))] : packed
+}
+
+/** A resumed run has its own copy of the project, but borrows the other files from the user's present folder, if that still exists. */
+async function describeUnsentOfRun(code: string, options: ProjectOptions) {
+  const { origin } = await readSource(code)
+  const survey = await surveyProject(origin, options).catch(error => {
+    if (!(error instanceof InvalidParametersError || error instanceof TooLargeError)) throw error
+  })
+  if (survey === undefined) return []
+  const { entries } = await readArchiveIndex(join(dirname(code), PROJECT_FILE))
+  const stored = new Set(entries.flatMap(({ type, path }) => (type === 'folder' ? [] : path)))
+  return await describeUnsent(origin, { ...survey, unsent: survey.unsent.filter(({ path }) => !stored.has(path)) }, options)
+}
+
+async function describeUnsent(project: string, { unsent, envFiles }: { unsent: Entry[]; envFiles: string[] }, options: ProjectOptions) {
   // An original publishes the settings that it has read.
   const settings = options.hasOriginal ? [] : await settingsIn(project, envFiles, options.shared)
-  if (unsent.length + settings.length === 0) return packed
-  return [...packed, await packLeftBehind(project, unsent, { withNames: true, isCompared: !options.hasOriginal }, settings)]
+  if (unsent.length + settings.length === 0) return []
+  return [await packLeftBehind(project, unsent, { withNames: true, isCompared: !options.hasOriginal }, settings)]
 }
 
 /** Returns the input of a job that describes the entries of its project that do not travel. */
