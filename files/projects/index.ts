@@ -21,7 +21,7 @@ export { hasUsualMode } from './attributes.ts'
 export { borrow, childrenOf, isBorrowed, ownFolders } from './borrowing.ts'
 export { commitOf } from './commit.ts'
 export { type Entry, isSameTime, isSameVersion, parentsOf } from './entry.ts'
-export { describeSettings, envFilesRead, type FileSetting, settingsIn, settingsMissingIn } from './env-files.ts'
+export { describeSettings, envFilesSought, type FileSetting, settingsIn, settingsMissed, settingsMissingIn } from './env-files.ts'
 export { HELD, Journal } from './journal.ts'
 export {
   contentDigestOf,

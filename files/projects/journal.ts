@@ -92,6 +92,8 @@ export class Journal {
   readonly discarded = new Map<string, number>()
   /** The user's files that the job had removed when this trainer became the main one. */
   readonly gone = new Map<string, number>()
+  /** The files such as `.env` that the script has read, or has missed at its start, also outside its project. */
+  readonly settings = new Map<string, number>()
   /** What a program's command has named, if its borrowed files were too large to copy. */
   readonly linked = new Map<string, number>()
   /** The commands of the script that may append to files. Each has its text in place of a path. */

@@ -126,7 +126,7 @@ export async function withoutListed(cwd: string, paths: string[]): Promise<strin
   const rules = new IgnoreRules()
   await rules.read(cwd)
   const isListed = (path: string): boolean => rules.ignores(join(cwd, path), true)
-  return paths.filter(path => ![...parentsOf(path), path].some(isListed))
+  return paths.filter(path => /^(\.\.)?\//.test(path) || ![...parentsOf(path), path].some(isListed))
 }
 
 /** Says that a script has found other files than it would on the user's machine, and how to send those. */

@@ -1,12 +1,13 @@
 /** Chooses the files of a user's project that travel with a job. */
+import { statSync } from 'node:fs'
 import { realpath, stat } from 'node:fs/promises'
 import { homedir } from 'node:os'
-import { basename, dirname, isAbsolute, join, normalize } from 'node:path'
+import { basename, dirname, isAbsolute, join, normalize, relative } from 'node:path'
 import { contains, InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import { bytes, counted } from '../../common/text/index.ts'
 import type { Entry } from './entry.ts'
-import { isSameVersion } from './entry.ts'
-import { listFolder, MAX_ENTRIES, named, totalBytes, unreadable } from './listing.ts'
+import { isSameVersion, parentsOf } from './entry.ts'
+import { ifReachable, listFolder, MAX_ENTRIES, named, totalBytes, unreadable } from './listing.ts'
 import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
 import { deliveredEntries, readReceipts } from './receipts.ts'
 import { IgnoreRules } from './rules.ts'
@@ -93,7 +94,15 @@ export async function surveyProject(
   const note = behind.length === 0 ? '' : `${stay}: ${named(behind)}`
   const without = secrets.length === 0 ? '' : `, without the secrets in ${named(secrets)}`
   const unsent = [...ignored, ...left].filter(mayName)
+  if (!envFiles.includes('.env')) envFiles.push(...nearestEnvFile(folder))
   return { entries, unsent, envFiles, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${without}${note}` }
+}
+
+/** Returns the `.env` above a project that python-dotenv would find, if there is one. */
+function nearestEnvFile(project: string): string[] {
+  const files = parentsOf(project).map(parent => `${parent}/.env`)
+  const nearest = files.findLast(file => ifReachable(() => statSync(file))?.isFile())
+  return nearest === undefined ? [] : [relative(project, nearest)]
 }
 
 /** Returns only the entries of {@link surveyProject}. */

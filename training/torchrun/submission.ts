@@ -12,6 +12,7 @@ import {
   PROJECT_FILE,
   PROJECT_FILES,
   REPLACED_FILES,
+  settingsIn,
   surveyProject,
   unreadable,
   withoutSecrets
@@ -29,7 +30,7 @@ type Spec = ScriptRecord['spec']
 /** Packs the project and the other inputs of a job. @throws InvalidParametersError or TooLargeError that names the path */
 export async function prepareJob(spec: Spec, submission: Submission, node: NodePython): Promise<Pick<ScriptRecord, 'spec' | 'inputs'>> {
   const { folder, details } = submission
-  const { entries, summary, unsent } = await surveyProject(spec.project, { shared: spec.share })
+  const { entries, summary, unsent, envFiles } = await surveyProject(spec.project, { shared: spec.share })
   const noPython = await checkProgram(spec, entries, node.python)
   checkSizes(spec, submission)
   await mkdir(folder, { recursive: true })
@@ -39,8 +40,11 @@ export async function prepareJob(spec: Spec, submission: Submission, node: NodeP
     names.push(name)
   }
   await add(PROJECT_FILE, spec.project, entries, await commitOf(spec.project))
-  if (unsent.length > 0 && !submission.hasUpload && mayRunElsewhere(spec, submission)) {
-    const { name, content } = await packLeftBehind(spec.project, unsent)
+  const isDescribed = !submission.hasUpload && mayRunElsewhere(spec, submission)
+  const given = Object.keys({ ...spec.env, ...spec.shell?.values })
+  const settings = (isDescribed ? await settingsIn(spec.project, envFiles, spec.share) : []).filter(({ name }) => !given.includes(name))
+  if (isDescribed && unsent.length + settings.length > 0) {
+    const { name, content } = await packLeftBehind(spec.project, unsent, {}, settings)
     await writeAtomically(join(folder, name), content, { mode: 0o600 })
     names.push(name)
   }

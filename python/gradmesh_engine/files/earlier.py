@@ -50,6 +50,8 @@ class EarlierResults:
 
     def supply(self, given: str, is_read: bool = False) -> bool:
         """Waits for a path that the script needs, or for the folder that it would be in. Returns whether it has waited."""
+        if self._misses_left > 0:
+            self._journal.note_settings(given)
         path = self.path_in_project(given) if self.may_be_missing and not os.path.lexists(given) else None
         if path is None:
             return False

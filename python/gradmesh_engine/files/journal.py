@@ -1,6 +1,8 @@
 """Tells the node what a script does in its job's private folder. files/projects/journal.ts describes the records."""
 
+import contextlib
 import os
+import re
 from collections.abc import Mapping
 from typing import Literal
 
@@ -32,10 +34,13 @@ Kind = Literal[
     "discarded",
     "gone",
     "tracked",
+    "settings",
     "linked",
     "temporary",
     "commands",
 ]
+# files/projects/secret-files.ts has the same names.
+_ENV_FILE = re.compile(r"\.env(\..*)?|.+\.env|\.envrc")
 
 
 class Journal:
@@ -68,6 +73,12 @@ class Journal:
         if values:
             with open(self._path, "ab", buffering=0) as journal:
                 journal.write(os.fsencode("".join(f"{kind} {value} {path}\0" for path, value in values.items())))
+
+    def note_settings(self, given: str) -> None:
+        """Gets a path that the script reads or misses. A file such as `.env` counts also outside the project."""
+        if ".env" in given and _ENV_FILE.fullmatch(os.path.basename(given)):
+            with contextlib.suppress(OSError):
+                self.add("settings", os.path.abspath(given))
 
     def note_program(self) -> None:
         """Says that the script starts a program, whose deletions the hook cannot see. A record for each would be too many."""

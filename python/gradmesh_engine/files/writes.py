@@ -282,6 +282,7 @@ class Writes:
                     self.outside.add(real)
 
     def _note_read(self, given: str, may_be_sought: bool = False) -> None:
+        self.journal.note_settings(given)
         if len(self.read_paths) >= _MAX_NOTED_READS:
             return
         with contextlib.suppress(OSError):

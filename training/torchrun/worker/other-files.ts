@@ -2,7 +2,8 @@ import { mkdir, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { WorkingFolder } from '../../../files/index.ts'
-import { describeOtherFiles, differencesFrom, Journal, type LeftBehind, withoutListed } from '../../../files/projects/index.ts'
+import { describeOtherFiles, describeSettings, differencesFrom, Journal, type LeftBehind, type PrivateFolder, settingsMissed, withoutListed } from '../../../files/projects/index.ts'
+import { readLeftSettings } from '../../engines/pytorch/index.ts'
 import type { Exit, Polled } from './calls.ts'
 
 /** A poll does not wait longer for a comparison. */
@@ -16,8 +17,7 @@ export function startsFolderOf(jobFolder: string): string {
 export interface OtherFilesInit {
   left: LeftBehind
   jobFolder: string
-  /** The project's private copy, and the path of its journal. */
-  project: { cwd: string; journal: string }
+  project: PrivateFolder
   working: WorkingFolder
   /** The node that has the user's files. */
   home: string
@@ -60,14 +60,16 @@ export class OtherFiles {
   }
 
   async #compare(hasEnded: boolean): Promise<void> {
-    const { left, project, working, home } = this.#init
+    const { left, jobFolder, project, working, home } = this.#init
     const waiting = await readdir(this.#starts)
     if (waiting.length === 0 && !hasEnded) return
     await this.#journal.read()
     const isOfJob = (path: string): boolean =>
       working.snapshot.files.has(`project/${path}`) || this.#journal.rewritten.has(join(project.cwd, path))
     const different = await withoutListed(project.cwd, await differencesFrom(left, project.cwd, this.#journal, isOfJob))
+    const settings = await settingsMissed(project, this.#journal, await readLeftSettings(jobFolder))
     if (different.length > 0) this.#problem = describeOtherFiles(different, home)
+    else if (settings.length > 0) this.#problem = describeSettings(settings, home)
     else for (const name of waiting) await rm(join(this.#starts, name), { force: true })
     this.#hasComparedEnd ||= hasEnded
   }

@@ -8,12 +8,12 @@ import {
   describeOtherFiles,
   describeSettings,
   differencesFrom,
-  envFilesRead,
+  envFilesSought,
   type FileSetting,
   type Log,
   type PrivateFolder,
   settingsIn,
-  settingsMissingIn,
+  settingsMissed,
   totalBytes,
   WORK_FOLDER,
   withLocalPaths,
@@ -203,7 +203,7 @@ export class ScriptFolder {
     if (!existsSync(this.project.project)) startUp.lacksProject = true
     startUp.unsent = unsentIn(this.project.cwd, this.working.journal)
     if (node.peer === originalNodeOf(record)) {
-      const settings = await settingsIn(this.project.project, envFilesRead(this.project.cwd, this.working.journal), this.project.shared)
+      const settings = await settingsIn(this.project.project, envFilesSought(this.project, this.working.journal), this.project.shared)
       startUp.slot = node.slot
       startUp.settings = fittingSettings(this.#withoutGiven(settings))
     }
@@ -292,14 +292,8 @@ export class ScriptFolder {
 
   /** Returns the settings of the user's that the script has looked for in vain, if the job has no original. */
   async #missedSettings(): Promise<FileSetting[]> {
-    const { cwd } = this.project
-    const { journal } = this.working
     const all = this.#withoutGiven(await readLeftSettings(join(this.#init.folder, 'model')))
-    const sought = await withoutListed(cwd, [
-      ...envFilesRead(cwd, journal),
-      ...all.flatMap(({ path }) => (journal.missed.has(join(cwd, path)) ? path : []))
-    ])
-    return settingsMissingIn(cwd, all).filter(({ path }) => sought.includes(path))
+    return await settingsMissed(this.project, this.working.journal, all)
   }
 
   /** Leaves out the variables that the job has on every machine. */
