@@ -6,6 +6,9 @@ const SECRET_NAME =
   /(TOKEN|SECRETS?|PASSWORD|PASSWD|PASSPHRASE|CREDENTIALS?|APIKEY|WEBHOOK|_PWD?|(^|_)(KEY|PASS|PAT|AUTH|AUTHORIZATION|COOKIE|INVITE|JWT))(_|\d*$)/i
 /** A variable such as `TOKEN_FILE` or `SSH_AUTH_SOCK` only says where a secret is. */
 const LOCATION_NAME = /_(FILE|PATH|DIR|SOCK|LOCATION)$/i
+/** A variable such as `SORT_KEY` or `PAD_TOKEN` names a column or a token of a text, unless its value looks random. */
+const DATA_NAME =
+  /(^|_)((SORT|GROUP|INDEX|SPLIT|METRIC|MONITOR|LOSS|LABELS?|TARGET|TEXT|IMAGE|AUDIO|INPUT|OUTPUT|PROMPT|FEATURES?|COLUMN)_KEY|(PAD|BOS|EOS|UNK|SEP|CLS|MASK)_TOKEN)$/i
 /** The keys of Hugging Face, OpenAI, GitHub, GitLab, Slack and AWS, and JSON Web Tokens. */
 const SERVICE_TOKEN = /hf_[A-Za-z0-9]{20,}|(sk-|gh[pousr]_|github_pat_|glpat-|xox[a-z]-|AKIA|ASIA)[\w-]{16,}|eyJ[\w-]+\.[\w-]+\.[\w-]+/
 /** The invites and the tokens of a mesh. */
@@ -28,7 +31,8 @@ export function isSetting(value: string): boolean {
 
 /** Returns the parts of a variable's value that look like secrets. */
 export function secretsIn(name: string, value: string): string[] {
-  const isSecret = (SECRET_NAME.test(name) && !LOCATION_NAME.test(name)) || isToken(value) || hasPrivateKey(value)
+  const telling = RANDOM_TEXT.test(value) ? name : name.replace(DATA_NAME, '')
+  const isSecret = (SECRET_NAME.test(telling) && !LOCATION_NAME.test(name)) || isToken(value) || hasPrivateKey(value)
   return [...(isSecret ? [value] : []), ...Array.from(value.matchAll(URL_PASSWORD), ([, password]) => password!)].filter(
     secret => !isSetting(secret)
   )

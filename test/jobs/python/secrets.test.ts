@@ -48,6 +48,8 @@ t.test('values that look like secrets are masked, and settings are not', async t
   for (const name of 'HF_TOKEN WANDB_API_KEY db_password PGPASSWORD AWS_SECRET_ACCESS_KEY CLIENT_SECRET TOKEN2 DB_PASS'.split(' ')) {
     t.equal(masked(name, 'a.b*c(d'), '***', name)
   }
+  t.equal(masked('INDEX_KEY', 'k3J9x7Qm2Lp0'), '***')
+  t.equal(masked('SECRET_INDEX_KEY', 'letmein'), '***')
   t.equal(masked('HUB', `hf_${'a'.repeat(30)}`), '***')
   t.equal(masked('DATABASE_URL', 'postgres://ann:p@ss-w0rd@db/runs'), 'postgres://ann:***@db/runs')
   t.equal(masked('KEY', 'first line\nsecond line', "'first line\\nsecond line'"), "'***\\n***'")
@@ -55,6 +57,9 @@ t.test('values that look like secrets are masked, and settings are not', async t
   const settings = {
     TOKENIZERS_PARALLELISM: 'false',
     EOS_TOKEN: '50256',
+    SORT_KEY: 'length',
+    TRAIN_LABEL_KEY: 'fine_label',
+    PAD_TOKEN: '<pad>',
     MAX_TOKENS: '1000000',
     USE_AUTH: 'True',
     TOKEN_FILE: '/run/token'
