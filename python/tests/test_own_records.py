@@ -144,6 +144,32 @@ class Averaging(gradmesh.hf.Trainer):
         return loss
 
 
+class Warming(gradmesh.hf.Trainer):
+    """So does this one. Its count matters only after some steps, so a joiner's first gradient agrees."""
+
+    calls = 0
+
+    def compute_loss(self, model, inputs, **_):
+        loss = (model(inputs["input"]) - 3 * inputs["input"]).square().mean()
+        self.calls += 1
+        if self.calls > 5:
+            loss = loss + model.weight.abs().sum()
+        return loss
+
+
+def test_a_joiner_without_a_value_of_a_library_that_the_loss_uses_stops_the_job(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys.modules[__name__], "__file__", "/site-packages/library.py")
+
+    def script():
+        arguments = transformers.TrainingArguments("out", num_train_epochs=1, use_cpu=True, save_strategy="no", disable_tqdm=True)
+        Warming(torch.nn.Linear(1, 1), arguments, train_dataset=[{"input": value} for value in torch.randn(56, 1)]).train()
+
+    with LocalJob(script, 1, cwd=tmp_path) as job:
+        job.run(2).join()
+        with pytest.raises(ScriptError, match=r"a trainer has joined or resumed after step 2, but Warming\.calls changes while a batch"):
+            job.finish()
+
+
 @pytest.mark.parametrize(("lost", "stops"), [(1, False), (0, True)], ids=["the joiner", "the main trainer"])
 def test_a_joiner_without_a_value_of_a_library_cannot_become_the_main_trainer(tmp_path, monkeypatch, lost, stops):
     monkeypatch.setattr(sys.modules[__name__], "__file__", "/site-packages/library.py")

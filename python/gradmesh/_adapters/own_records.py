@@ -57,6 +57,41 @@ def only_added_to(definitions: Iterable[Any]) -> dict[str, bool]:
     return {name: name in indexed for name, count in additions.items() if count == uses[name]}
 
 
+def carried_into_results(definitions: Iterable[Any]) -> set[str]:
+    """Returns the attributes that some functions update from their own value, and on which what one of them returns may depend."""
+    trees = [nodes for definition in definitions if (nodes := _nodes_of(definition))]
+    updated = {name for nodes in trees for node in nodes for name in _updated_by(node)}
+    return {name for name in updated if any(_reaches_result(name, nodes) for nodes in trees)}
+
+
+def _updated_by(node: ast.AST) -> set[str]:
+    match node:
+        case ast.AugAssign(target=ast.Attribute(attr=name)):
+            return {name}
+        case ast.Assign(targets=[ast.Attribute(attr=name)], value=value):
+            return {name} & _names_in(value, ast.Load)
+    return set()
+
+
+def _reaches_result(name: str, nodes: list[ast.AST]) -> bool:
+    """Follows assignments and conditions. The result counts as a variable with the name `return`."""
+    flows = []
+    for node in nodes:
+        if isinstance(node, ast.Assign | ast.AugAssign | ast.AnnAssign | ast.Return | ast.If | ast.While):
+            source = getattr(node, "test", None) or getattr(node, "value", None)
+            targets = _names_in(node, ast.Store) | {"return" for inner in ast.walk(node) if isinstance(inner, ast.Return)}
+            flows.append((_names_in(source, ast.Load) if source else set(), targets))
+    reached = {name}
+    while further := {target for sources, targets in flows if sources & reached for target in targets} - reached:
+        reached |= further
+    return "return" in reached
+
+
+def _names_in(tree: ast.AST, context: type[ast.AST]) -> set[str]:
+    nodes = (node for node in ast.walk(tree) if isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, context))
+    return {node.id if isinstance(node, ast.Name) else node.attr for node in nodes}
+
+
 def measures_on_first_process(definitions: Iterable[Any]) -> bool:
     """Returns whether some functions may log or record a value only if their rank is 0. One that only prints or uploads there does not."""
     asking = [own for own in definitions if not mentioned_names(own).isdisjoint(_FIRST_PROCESS)]

@@ -34,7 +34,7 @@ from gradmesh_engine.user_code import is_custom
 
 from .common import shares_effects, takes_steps_together
 from .own_code import assigned_names, mentioned_names, own_classes, own_methods, reached_methods
-from .own_records import Records, measures_on_first_process, only_added_to
+from .own_records import Records, carried_into_results, measures_on_first_process, only_added_to
 from .own_variables import Attributes, is_project_class, outer_variables
 
 _SCALARS = (type(None), bool, int, float, str)
@@ -94,10 +94,12 @@ class OwnState:
         layers = list(filter(is_project_class, {type(layer) for layer in model.modules() if layer is not model}))
         self._names_in_computation = {name for definition in (*computation, *layers) for name in mentioned_names(definition)}
         self._records = self._find_records([*computation, *layers], reached_methods([*owners, *declaring], _BETWEEN_BATCHES), records)
+        self._names_in_loss = carried_into_results(computation) if self._owners else set()
         self._measures_on_first = shares_effects() and takes_steps_together() and measures_on_first_process(computation)
         # The first step that this trainer has computed, and why one that is later than the job's first lacks something of a library's.
         self._first_step: int | None = None
         self._lack: str | None = None
+        self._lack_in_steps: str | None = None
         # What those names have held in the latest step.
         self._marks_in_step: dict[str, str] = {}
         self._blocks: Counter[str | None] = Counter()
@@ -248,7 +250,9 @@ class OwnState:
         self._lack = self._lack or text
 
     def _check_main(self, job: Job) -> None:
-        """The main trainer's logs and files are the job's, so it must have had such a value from the start."""
+        """The main trainer's logs and files are the job's, so it needs such a value from the start. All need one that the loss uses."""
+        if self._lack_in_steps is not None and self._first_step:
+            report_difference(f"a trainer has joined or resumed after step {self._first_step}, but {self._lack_in_steps}")
         if self._lack is not None and self._first_step and job.trainer.is_main:
             report_difference(f"the main trainer has joined or resumed after step {self._first_step}, but {self._lack}")
 
@@ -290,6 +294,8 @@ class OwnState:
             is_of_library = label.startswith(self._libraries)
             if is_of_library:
                 self.note_lack(f"{label} {reason}")
+                if label.rpartition(".")[2] in self._names_in_loss:
+                    self._lack_in_steps = self._lack_in_steps or f"{label} {reason}"
             say = logger.warning if is_of_library else report_difference
             say(f"{label} {reason}; if the training depends on it, check the script with mesh verify")
 
