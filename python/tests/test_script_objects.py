@@ -3,6 +3,7 @@
 import collections
 import copy
 import math
+import time
 import types
 
 import pytest
@@ -312,3 +313,31 @@ def test_a_number_cannot_be_attached():
 
     with pytest.raises(ScriptError, match="unlike this int; put a number or a string into a dictionary"):
         train(Numbered().script)
+
+
+@pytest.mark.parametrize("update", ["its part", "the whole batch", "only on the main trainer"])
+def test_a_repair_stops_the_job_only_if_each_trainer_has_changed_a_tensor_in_its_own_way(update):
+    def script():
+        torch.manual_seed(0)
+        model, state = nn.Linear(1, 1), {"center": torch.zeros(()), "seconds": 0.0}
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        job = gradmesh.attach(model, optimizer, state, check=False)
+        for _ in job.epochs(1):
+            for step in job.steps(torch.utils.data.DataLoader(torch.arange(16.0)[:, None], 4)):
+                for batch in step:
+                    model(batch).mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                state["seconds"] = time.perf_counter()
+                mean = batch.mean() if update == "its part" else job.mean(batch.mean())
+                if update != "only on the main trainer" or job.is_main:
+                    state["center"] += mean
+        return state["center"]
+
+    with LocalJob(script, 2) as job:
+        job.trainers[1].load(job.run(2).checkpoint())
+        if update == "its part":
+            with pytest.raises(ScriptError, match=r"each trainer has given a tensor of the attached dict other values; .* job\.mean"):
+                job.finish()
+        else:
+            assert job.finish() == torch.arange(16.0).view(4, 4).mean(1).sum()

@@ -8,6 +8,7 @@ import ctypes
 import functools
 import gc
 import json
+import math
 import mmap
 import os
 import struct
@@ -40,6 +41,8 @@ class Channel:
         self._reader = open(reading, "rb", closefd=False)  # noqa: SIM115
         self._writer = open(writing, "wb", closefd=False)  # noqa: SIM115
         self._descriptors = {reading, writing}
+        # Whether a sum has failed since the script has last got a state.
+        self.has_lost_sum = False
         # The thread that waits for downloads sends notices while autograd's may ask for a sum.
         self._sending = threading.Lock()
         os.register_at_fork(after_in_child=self._close)
@@ -53,6 +56,8 @@ class Channel:
         reply, result = self._receive()
         if reply["type"] == "failed":
             raise UsageError(reply["error"]["message"])
+        # The sums are NaN if a trainer has been lost.
+        self.has_lost_sum |= math.isnan(memoryview(result).cast("d")[0])
         return torch.frombuffer(bytearray(result), dtype=torch.float64).to(values.device)
 
     def call(self, method: str, argument: Mapping[str, object], payload: bytes | bytearray = b"") -> bytes:

@@ -25,6 +25,7 @@ from .decisions import Decisions
 from .earlier_state import TRANSLATED_KEY, translate
 from .frozen_parameters import FrozenParameters
 from .hyperparameters import Hyperparameters
+from .repairs import Repairs
 from .starting_values import StartingValues
 from .step_start import StepStart
 
@@ -56,6 +57,7 @@ class ScriptState:
         self.frozen = FrozenParameters(attached, settings)
         self.variables = CarriedVariables(attached)
         self.starting_values = StartingValues(attached, settings)
+        self.repairs = Repairs(attached, is_enabled=not settings.is_split)
         self.step_start = StepStart(attached, self.frozen, is_enabled=settings.source != "")
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""
@@ -91,6 +93,7 @@ class ScriptState:
         terms = (epochs, max_steps, settings.steps, settings.script_args, settings.early_stop)
         self._terms = hashlib.sha256(repr(terms).encode()).hexdigest()[:16]
         self._limits = (epochs, max_steps)
+        self.repairs.note_equal()
         self.randomness.begin()
 
     def planned_steps(self, steps_per_epoch: int) -> int:
@@ -190,6 +193,8 @@ class ScriptState:
             raise UsageError("a script cannot change between a synchronous and an asynchronous strategy when it resumes")
         if len(state["objects"]) != len(self.attached.others):
             raise UsageError("the script attaches other objects than when its run was saved; attach the same ones, or start a new run")
+        if self.position == Position(**state["position"]) and state["isInEpoch"] == (self.epoch is not None) and "isInStep" not in state:
+            self.repairs.before_load(state["objects"])
         self.position = Position(**state["position"])
         self.later_harm = state.get("laterHarm")
         self.has_ended_sorting = state.get("hasEndedSorting", False)
@@ -222,6 +227,7 @@ class ScriptState:
         self.reading.epoch_offset = state.get("epochOffset", 0)
         self.data_check.load(state.get("changedData"))
         self.attached.freeze_slots(state["frozen"])
+        self.repairs.note_equal()
         if self.randomness.uses_own and "randomness" in state:
             self.randomness.load(copy.deepcopy(state["randomness"]), self.position.epoch)
 

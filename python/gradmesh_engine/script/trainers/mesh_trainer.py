@@ -485,6 +485,9 @@ class MeshTrainer(Trainer):
             if isinstance(request, Start):
                 self._replica.bind(request)
             stale, request.stale = request.stale, []
+            if "optimizer" in stale:
+                is_interrupted, self._channel.has_lost_sum = self._channel.has_lost_sum or self._state.is_ahead_of_script, False
+                self._state.repairs.is_expected = self._phase is Phase.WAITING and not is_interrupted
             self._load(stale)
             if isinstance(request, Export):
                 self._replica.reducer.hooks.remove()
