@@ -20,7 +20,7 @@ import { runScript, specOf } from './run.ts'
 /** The flags that apply only with `--detach`. */
 const detachedOptions = group('With --detach', {
   ...pick(projectOptions, 'project', 'share'),
-  ...pick(scriptOptions, 'restartArg', 'maxRestarts'),
+  ...pick(scriptOptions, 'restartArg', 'maxRestarts', 'acceptDifferences'),
   ...pick(jobOptions, 'timeLimit', 'after', 'onSplit')
 })
 

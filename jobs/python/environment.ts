@@ -234,15 +234,19 @@ async function prepare(
   return { base, installation: await Installation.open(base, archive, { ...options, fetchWheels: node.fetchWheels }) }
 }
 
-/** Warns if this node's packages differ from those of the submitting node. It never rejects, so a worker need not wait for it. */
+/**
+ * Warns if this node's packages differ from those of the submitting node. It never rejects, so a worker need not wait for it.
+ *
+ * @returns the path of that node's list of packages, if they differ
+ */
 export async function warnOfOtherPackages(
   python: JobPython,
   { self, submitter }: { self: string; submitter: string },
   { folder, subfolder = '', log }: EnvironmentFolder & { log: Log }
-): Promise<void> {
+): Promise<string | undefined> {
   const path = join(folder, subfolder, PACKAGES_FILE)
   // An installation that matches the list has already named what still differs.
-  if (self === submitter || !existsSync(path) || Installation.isMatched(join(folder, subfolder, REQUIREMENTS_FILE))) return
+  if (self === submitter || !existsSync(path) || Installation.isMatched(join(folder, subfolder, REQUIREMENTS_FILE))) return undefined
   try {
     const { values, ofProject = [] } = await readStored(path)
     // The project's own packages have travelled with it.
@@ -250,12 +254,14 @@ export async function warnOfOtherPackages(
     const wanted = others(values)
     const found = others(await listPackages(python))
     const differences = describeDifferences(wanted, found)
-    if (differences === undefined) return
+    if (differences === undefined) return undefined
     const advice = isMendable(wanted, found) ? [adviceFor(self, submitter)] : []
     const message = `${self} has other Python packages than ${submitter}, which submitted the job: ${differences}`
     await warnOnce(`${path}.warned`, (level, lines) => log(level, [...lines, ...advice]), message)
+    return path
   } catch (error) {
     log('warn', [`the Python packages of ${self} cannot be compared: ${(error as Error).message}`])
+    return undefined
   }
 }
 

@@ -6,7 +6,7 @@ import { SCRIPT_KIND, type ScriptSpec } from './types.ts'
 
 /** The options of `mesh train` that such a job has too. */
 const SHARED_FIELDS = [
-  ...['share', 'env', 'requirements', 'memory', 'name'],
+  ...['share', 'env', 'requirements', 'memory', 'name', 'acceptDifferences'],
   ...['priority', 'slice', 'timeLimit', 'where', 'exclude', 'after', 'wait', 'onSplit']
 ] as const
 

@@ -94,6 +94,12 @@ export const scriptOptions = {
     storedAs: 'restartArgs',
     help: "a further argument for the script once it has saved a checkpoint; in --restart-arg='--resume=out/step-*.pt', that is the newest match; may be repeated"
   },
+  acceptDifferences: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    help: 'go on if a node computes with other versions of packages than yours'
+  },
   module: { type: boolean, to: 'spec', help: 'run SCRIPT as a module, like python -m' },
   noPython: {
     type: boolean,

@@ -52,8 +52,7 @@ def install(size: int, per_node: bool, report: str, is_told_rank: bool = False) 
     if size > 1:
         for module in _TRAINERS:
             after_import(module, _keep_results_whole)
-        check = functools.partial(_check_group, size, per_node, report, is_told_rank)
-        after_import("torch.autograd", functools.partial(_before_first_backward, check))
+        before_first_backward(functools.partial(_check_group, size, per_node, report, is_told_rank))
 
 
 def compare_files_at_start(folder: str, end_start: Callable[[], None]) -> None:
@@ -67,10 +66,14 @@ def compare_files_at_start(folder: str, end_start: Callable[[], None]) -> None:
         while os.path.exists(request):
             time.sleep(_POLL_SECONDS)
 
-    after_import("torch.autograd", functools.partial(_before_first_backward, wait))
+    before_first_backward(wait)
 
 
-def _before_first_backward(check: Callable[[], None], autograd: Any) -> None:
+def before_first_backward(check: Callable[[], None]) -> None:
+    after_import("torch.autograd", functools.partial(_wrap_backward, check))
+
+
+def _wrap_backward(check: Callable[[], None], autograd: Any) -> None:
     original = autograd.backward
 
     @functools.wraps(original)

@@ -42,6 +42,8 @@ def watch_script() -> None:
         share = importlib.import_module(f"{PACKAGE}.files.barriers").share_files_at_barriers
         after_import = importlib.import_module(f"{PACKAGE}.compat.writers").after_import
         after_import("torch.distributed.distributed_c10d", lambda c10d: share(c10d, writes, settings["barriers"]))
+    if "releases" in settings and sys.hexversion >= 0x030A0000:
+        importlib.import_module(f"{PACKAGE}.script.code.releases").compare_at_start(**settings["releases"])
     if "world" in settings:
         importlib.import_module(f"{PACKAGE}.compat.ranks").install(**settings["world"])
 

@@ -1,4 +1,4 @@
-import { existsSync } from 'node:fs'
+import { existsSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { FencedError, NotFoundError, UnreachableError } from '../../../common/index.ts'
@@ -168,7 +168,9 @@ export class Attempt {
     // The exit is read first, so that the listing has everything that a script wrote before it ended.
     const { exit } = this.#process
     const judged = this.#otherFiles === undefined || this.#isOver ? exit && { exit } : await this.#otherFiles.poll(exit)
-    const own = { ...judged, lacksGroup: existsSync(this.files.reportOf(this.#rank)) }
+    const report = this.files.reportOf(this.#rank)
+    const reason = existsSync(report) ? readFileSync(report, 'utf8') : undefined
+    const own = { ...judged, lacksGroup: reason === '', ...(reason && { otherFiles: reason }) }
     return folder ? { ...own, ...(await this.files.poll(isUrgent)), folder: await this.#folder.scan() } : own
   }
 

@@ -79,7 +79,7 @@ export interface Polled {
   exit?: Exit
   /** Whether the script has been ended because it was about to train without the other ranks. */
   lacksGroup?: boolean
-  /** Set if the script has found other files on this node than the user has. It names them and the remedy. */
+  /** Set if the script has found other files or packages on this node than the user has. It names them and the remedy. */
   otherFiles?: string
   folder?: FolderState
   writing?: Writing

@@ -16,8 +16,11 @@ import { interfaceOf } from './routes.ts'
 import type { ScriptProcessInit } from './script-process.ts'
 import { spreadVariable } from './spread.ts'
 
-/** A job's project on this node, and the Python that runs it. Only another machine than the user's has `left`. */
-export type Project = PrivateFolder & JobPython & { left?: LeftBehind | undefined }
+/**
+ * A job's project on this node, and the Python that runs it. Only another machine than the user's has `left`. It has the path of the user's
+ * list of `packages` if its own differ, and the script must not compute with those.
+ */
+export type Project = PrivateFolder & JobPython & { left?: LeftBehind | undefined; packages?: string | undefined }
 
 export function commandOf(
   record: ScriptRecord,
@@ -38,6 +41,7 @@ export function commandOf(
     ...(ranks.some(({ node }) => node !== self.node) && { barriers: files.barriers }),
     ...(privateFolder && { is_trial: true }),
     ...(project.left && { starts: startsFolderOf(jobFolder) }),
+    ...(project.packages && { releases: { packages: project.packages, report: files.reportOf(self.rank) } }),
     ...(!isPlain && {
       world: { size: ranks.length, per_node: perNode, report: files.reportOf(self.rank), is_told_rank: isToldRank(record.spec, cwd) }
     })

@@ -2,7 +2,16 @@ import { mkdir, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { WorkingFolder } from '../../../files/index.ts'
-import { describeOtherFiles, describeSettings, differencesFrom, Journal, type LeftBehind, type PrivateFolder, settingsMissed, withoutListed } from '../../../files/projects/index.ts'
+import {
+  describeOtherFiles,
+  describeSettings,
+  differencesFrom,
+  Journal,
+  type LeftBehind,
+  type PrivateFolder,
+  settingsMissed,
+  withoutListed
+} from '../../../files/projects/index.ts'
 import { readLeftSettings } from '../../engines/pytorch/index.ts'
 import type { Exit, Polled } from './calls.ts'
 

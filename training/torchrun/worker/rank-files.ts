@@ -32,7 +32,7 @@ export class RankFiles {
     this.#reports = join(jobFolder, '.alone')
   }
 
-  /** Returns the file that a rank creates if it would train alone. See python/gradmesh_engine/compat/ranks.py. */
+  /** Returns the file that a rank creates if it would train alone, or fills with another reason to stop. See python/gradmesh_engine/compat/ranks.py. */
   reportOf(rank: number): string {
     return join(this.#reports, String(rank))
   }

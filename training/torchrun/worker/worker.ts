@@ -227,9 +227,10 @@ export class Worker extends Notices {
     const node = { ...argument.python, fetchWheels: this.fetchWheels }
     const python = await openEnvironment(spec, node, { ...options, self }).catch(error => this.failToInstall(error))
     if (python === undefined) return
-    await warnOfOtherPackages(python, { self, submitter }, options)
+    const packages = await warnOfOtherPackages(python, { self, submitter }, options)
+    const acceptsOthers = spec.acceptDifferences || spec.requirements !== undefined
     const left = self === originalNodeOf(this.#record) ? undefined : await readLeftBehind(argument.folder)
-    this.#project = { ...copy, ...python, left }
+    this.#project = { ...copy, ...python, left, packages: acceptsOthers ? undefined : packages }
   }
 
   /** Rank 0 may continue from a checkpoint that the ranks on other machines lack. */

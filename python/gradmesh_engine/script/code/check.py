@@ -25,10 +25,10 @@ from ...differences import report_difference
 from ...errors import IneligibleNodeError
 from ..evaluation import Evaluators, gather
 from .imports import Fingerprints, Imports, as_released, computing_code, describe_differences
+from .releases import REMEDY
 
 # A finding has at most 60,000 characters.
 _MAX_FINDING_CHARACTERS = 55_000
-_REMEDY = "run mesh allow requirements on that node and pass --requirements auto, or pass --accept-differences"
 
 
 class CodeCheck:
@@ -65,7 +65,7 @@ class CodeCheck:
             wanted = as_released(own, submitted)
             other = describe_differences(own, wanted) and describe_differences(computing_code(own), wanted)
             if other and (not is_compared or self._agree("code", None) is None):
-                raise IneligibleNodeError(f"{other}, and no trainer with your packages can check this one's results; {_REMEDY}")
+                raise IneligibleNodeError(f"{other}, and no trainer with your packages can check this one's results; {REMEDY}")
             self._learn_first(_within_finding(own))
         self._compare()
 

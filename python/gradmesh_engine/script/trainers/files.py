@@ -1,7 +1,6 @@
 """Keeps a script's files in step with those of the job's main trainer. training/trainer/script/files.ts is the other side."""
 
 import contextlib
-import json
 import os
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from ...files.writes import Writes
 from ...node.replies import FilesAction, FilesCall, SaveFiles
 from ...node.settings import Settings
 from ...waits import saving
+from ..code.releases import submitted_releases
 from .requests import Requests
 
 # A warning names no more unsaved files than this.
@@ -121,8 +121,7 @@ class WatchedFiles(ScriptFiles):
         inputs = Path(self._writes.journal.job_folder, "model")
         if not self._is_away or (inputs / "requirements.safetensors").exists() or not (inputs / "packages.json").exists():
             return {}
-        listed = json.loads((inputs / "packages.json").read_bytes())
-        return {name: version for name, version in listed["values"].items() if name not in listed.get("ofProject", ())}
+        return submitted_releases(str(inputs / "packages.json"))
 
     def skip_stage(self, number: int) -> None:
         self.check_start()
