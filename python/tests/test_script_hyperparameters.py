@@ -236,8 +236,8 @@ class Own(gradmesh.hf.Trainer):
 arguments = transformers.TrainingArguments("out", max_steps=int(sys.argv[3]), use_cpu=True, save_strategy="no", disable_tqdm=True)
 Own(torch.nn.Linear(1, 1), arguments, train_dataset=[{"input": x} for x in torch.ones(56, 1)], callbacks=[Cooling()]).train()
 """,
-    "lightning": """
-import sys, torch, lightning, gradmesh.lightning
+    "pytorch_lightning": """
+import sys, torch, pytorch_lightning as lightning, gradmesh.lightning
 class Cooling(lightning.LightningModule):
     def __init__(self):
         super().__init__()

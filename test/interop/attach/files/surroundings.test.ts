@@ -1,7 +1,7 @@
 // What a script finds around it on two hosts, in a second run and after --resume.
 import { existsSync } from 'node:fs'
 import t from 'tap'
-import { HOME, Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
+import { HOME, type Host, Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
 import { findPython } from '../../support/programs.ts'
 
 const { path: python, skip: lacksPython } = findPython('torch', 'pip', 'setuptools')
@@ -37,6 +37,12 @@ os.makedirs("kept/deep", exist_ok=True)
 open("teacher.bin", "wb").write(bytes(2_000_000))
 open("kept/deep/a.bin", "wb").write(bytes(3))
 `
+
+async function installVersions(host: Host, version: number): Promise<void> {
+  const site = (await host.output([python, '-c', 'import site; print(site.USER_SITE, end="")'])).slice(HOME.length + 1)
+  for (const name of ['labtools', 'tqdm'])
+    host.write({ [`${site}/${name}.py`]: `FACTOR = ${version - 1}`, [`${site}/${name}-${version}.0.dist-info/RECORD`]: `${name}.py,,\n` })
+}
 
 t.test('a script finds what it would find under plain Python', { skip }, async t => {
   const network = new Network(t, { python })
@@ -180,11 +186,7 @@ if "labtools" in sys.argv:
   })
   const create = 'import sqlite3; sqlite3.connect("study.db").execute("create table trials as select 1")'
   await a!.output([python, '-c', create], { cwd: 'project' })
-  for (const [index, host] of [a!, b!].entries()) {
-    const site = (await host.output([python, '-c', 'import site; print(site.USER_SITE, end="")'])).slice(HOME.length + 1)
-    for (const name of ['labtools', 'tqdm'])
-      host.write({ [`${site}/${name}.py`]: `FACTOR = ${index}`, [`${site}/${name}-${index + 1}.0.dist-info/RECORD`]: `${name}.py,,\n` })
-  }
+  for (const [index, host] of [a!, b!].entries()) await installVersions(host, index + 1)
   const train = (flags: string) => a!.run(`mesh train train.py --threads 1 --exclude a ${flags}`, { cwd: 'project' })
 
   t.match(await train('--out runs/first -- clears'), { code: 0 }, 'and another version of a progress bar does not matter')
@@ -201,4 +203,73 @@ if "labtools" in sys.argv:
     text: /labtools is 2.0 instead of 1.0, .* --requirements auto, or pass --accept-diff/
   })
   t.match(await train('--accept-differences -- labtools'), { code: 0, text: /^factor 1$/m })
+})
+
+const READER = `import os, pathlib, sys, torch, gradmesh
+
+class Labels(torch.utils.data.Dataset):
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, index):
+        return torch.tensor([float(open(f"data/{index}.txt").read()) if "labels" in sys.argv else 1.0])
+
+if "large" in sys.argv:
+    open("data/large.bin", "rb").read()
+if "settings" in sys.argv:
+    found = next((folder / ".env" for folder in pathlib.Path(__file__).parents if os.path.isfile(folder / ".env")), None)
+    print("decay", found and found.read_text().removeprefix("DECAY" + "="))
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(1):
+    for step in job.steps(torch.utils.data.DataLoader(Labels(), 4, num_workers=1)):
+        for x in step:
+            model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+`
+
+t.test('a job compares the files that its script reads late, through a link, above the project, or after a resume', { skip }, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  await startMesh([a!, b!], ['--python'])
+  const labels = Object.fromEntries(Array.from({ length: 64 }, (_, i) => [`project/data/${i}.txt`, '1']))
+  const large = (last: string) => ({ 'project/data/large.bin': `${'0'.repeat(40e6)}${last}` })
+  a!.write({ ...labels, ...large('0'), 'project/.gitignore': 'data\n', 'project/train.py': READER, '.env': 'DECAY=0.5' })
+  b!.write({ ...labels, ...large('0') })
+  const train = (flags: string) => a!.run(`mesh train --threads 1 ${flags}`, { cwd: 'project' })
+
+  t.match(await train('train.py --trainers 2 --steps 2 --out runs/first -- labels large'), { code: 0 }, 'equal copies take part')
+  // Either host may get the first half of a batch.
+  b!.write({ 'project/data/61.txt': '0', 'project/data/62.txt': '0' })
+  const late = { code: /[12]/, text: /failed.*the script uses data\/6[12].txt, of which this machine has another copy; pass --share data/ }
+  t.match(await train('train.py --trainers 2 -- labels'), late)
+  t.match(await train('--resume runs/first --exclude a --trainers 1 --steps 16'), late)
+  b!.write(large('1'))
+  t.match(await train('train.py --trainers 2 -- large'), { code: /[12]/, text: /uses data\/large.bin, .* pass --share data\/large.bin/ })
+  const settings = { code: /[12]/, text: /takes DECAY from ..\/.env .* pass --env DECAY=VALUE/ }
+  t.match(await train('train.py --exclude a -- settings'), settings)
+})
+
+t.test("mesh run stops if a rank lacks the user's settings, or computes with other packages", { skip }, async t => {
+  const network = new Network(t, { python })
+  const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+  await startMesh([a!, b!], ['--python'])
+  const script = `import os, sys, torch, tqdm
+rank = os.environ["RANK"]
+if "labtools" in sys.argv:
+    import labtools
+if "settings" in sys.argv and os.path.isfile(".env"):
+    decay = open(".env").read().removeprefix("DECAY" + "=")
+torch.ones(1, requires_grad=True).backward()
+`
+  a!.write({ 'project/train.py': script, 'project/.env': 'DECAY=0.5' })
+  for (const [index, host] of [a!, b!].entries()) await installVersions(host, index + 1)
+  const run = (flags: string) => a!.run(`mesh run train.py --nnodes 2 ${flags}`, { cwd: 'project' })
+
+  t.match(await run('-- settings'), { code: /[12]/, text: /failed: on b.* takes DECAY from .env .* pass --env DECAY=VALUE/ })
+  t.match(await run('--env DECAY=0.5 -- settings'), { code: 0 }, 'and another version of a progress bar does not matter')
+  t.match(await run('-- labtools'), { code: /[12]/, text: /failed: on b.* labtools is 2.0 instead of 1.0; .* --accept-differences/ })
+  t.match(await run('--accept-differences -- labtools'), { code: 0 })
 })
