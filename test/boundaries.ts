@@ -21,7 +21,7 @@ export const modules: Record<string, Module> = {
   models: { imports: ['common'], light: ['onnx/format.ts'] },
   datasets: {
     imports: ['common', 'common/protobuf', 'common/text', 'native'],
-    light: ['description.ts', 'locations.ts', 'storage/remote/storage.ts', 'storage/shared/index.ts']
+    light: ['description.ts', 'formats/archives.ts', 'locations.ts', 'storage/remote/storage.ts', 'storage/shared/index.ts']
   },
   mesh: {
     imports: ['common', 'common/text', 'common/protobuf', 'native'],

@@ -1,6 +1,6 @@
 /** What a node puts into its machine's folder of a project: the results of a job that no command follows, and the script's downloads. */
-import { existsSync, lstatSync, realpathSync } from 'node:fs'
-import { realpath, rm } from 'node:fs/promises'
+import { existsSync, lstatSync, readdirSync, realpathSync } from 'node:fs'
+import { mkdir, realpath, rm } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
 import { quote } from '../../common/text/index.ts'
 import { linkOrCopy } from '../../system/disk/index.ts'
@@ -11,6 +11,8 @@ import {
   isSameTime,
   isSameVersion,
   Journal,
+  named,
+  OUTPUT_FOLDER,
   placesOf,
   privateFolderAt,
   readReceipt,
@@ -115,12 +117,28 @@ async function keepLocalFiles(record: ScriptRecord, work: string, job: EndedJob)
     const path = relative(cwd, file)
     const [top = ''] = path.split('/')
     if (top === '..') await placeOutside(stored, copy, job)
-    else if (top !== '' && (written.isLocal(file, { ...entry, path }) || (DOWNLOADS.test(top) && !job.isSubmitter)))
+    else if (top !== '' && ((await written.isLocal(file, { ...entry, path })) || (DOWNLOADS.test(top) && !job.isSubmitter)))
       local.set(path, { ...stored, entry: { ...entry, isPrepared: true } })
   }
+  if (job.isSubmitter) await keepSecretOutput(written, job, init.out)
   if (local.size > 0) await deliverIfFree(async () => local, { ...init, copy }, job)
   // A second name would keep a file's room on the disk after the user has deleted it.
   for (const { file, entry } of found) if (entry.type === 'file' && areHardLinks(file, `/${entry.path}`)) await rm(file)
+}
+
+/** No snapshot has the secrets in `job.output_dir`. The first device's version comes last, because that is the original's. */
+async function keepSecretOutput(written: WrittenFiles, { folder, log }: EndedJob, out: string): Promise<void> {
+  const outputs = readdirSync(folder).filter(name => name.startsWith(OUTPUT_FOLDER))
+  const placed = new Set<string>()
+  for (const name of outputs.sort().reverse()) {
+    for (const stored of await written.find(join(folder, name), 'output')) {
+      if (!(await written.isSecret(stored.file, stored.entry))) continue
+      await mkdir(out, { recursive: true })
+      await placeFile(out, stored.entry.path, stored)
+      if (stored.entry.type !== 'folder') placed.add(join(out, stored.entry.path))
+    }
+  }
+  if (placed.size > 0) log('info', `${named([...placed])} has a secret, so only this machine has it`)
 }
 
 /** Whether two paths are different hard links to one file. */

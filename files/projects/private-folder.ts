@@ -20,6 +20,8 @@ import { isRunFolder } from './run-folders.ts'
 
 /** The name of the private folder in a job's folder. */
 export const WORK_FOLDER = '.work'
+/** The name of `job.output_dir` there, which that of the trainer's device follows. */
+export const OUTPUT_FOLDER = '.output-'
 
 /** A file or folder that the user has shared, and its copy on this node. */
 interface SharedPath {

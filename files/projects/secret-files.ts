@@ -21,13 +21,21 @@ export function isSecretName(name: string): boolean {
   return SECRET_NAMES.some(pattern => pattern.test(name))
 }
 
-/** Whether a folder holds gradmesh's secrets, or a file is a token or has a private key. A job cannot run without its code, so that is exempt. */
+/** Whether a folder holds gradmesh's secrets, or a file is a token or has a private key. */
 export function hasSecretContent(path: string, { type, bytes }: { type: string; bytes: number }): boolean {
   if (type !== 'file') return type === 'folder' && holdsSecrets(path)
   if (isHubToken(path)) return true
-  if (bytes > MAX_KEY_FILE_BYTES || path.endsWith('.py')) return false
   // A file that cannot be read is reported when it is copied.
-  const text = ifReachable(() => decodeText(readFileSync(path))) ?? ''
+  return mayHaveKey(path, bytes) && ifReachable(() => isSecretText(readFileSync(path))) === true
+}
+
+/** A job cannot run without its code, so that is exempt. */
+export function mayHaveKey(path: string, bytes: number): boolean {
+  return bytes <= MAX_KEY_FILE_BYTES && !path.endsWith('.py')
+}
+
+export function isSecretText(content: Uint8Array): boolean {
+  const text = decodeText(content)
   return isToken(text.trim()) || hasPrivateKey(text)
 }
 

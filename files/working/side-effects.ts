@@ -3,13 +3,14 @@
  * that it has read.
  */
 import { basename, dirname, resolve } from 'node:path'
-import { entryOf, hasSecretContent, isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
+import { entryOf, isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
 import type { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
 import { Deletions, deletionOf } from './deletions.ts'
 import { findOutside } from './outside.ts'
 import { asEarlier, type Read, Reads } from './reads.ts'
 import { aliasesIn, linksAmong, type PathPair, withSavedPaths } from './saved-paths.ts'
+import { SecretResults } from './secret-results.ts'
 import { findTemporary } from './temporary.ts'
 import { type Change, type Changes, isText } from './written-files.ts'
 
@@ -34,6 +35,7 @@ export class SideEffects {
   readonly #earlier: Stored[] = []
   /** The results outside the project that this machine has had, with the times of their versions. Others are from other machines. */
   readonly #ownOutside = new Map<string, Set<number>>()
+  readonly #secrets = new SecretResults()
   #usersLinks: PathPair[] | undefined
 
   constructor(journal: Journal, folder: PrivateFolder, location: Location, namedPaths: string[]) {
@@ -77,7 +79,7 @@ export class SideEffects {
 
   /** Returns what the script has left in its temporary folder. */
   async temporary(): Promise<Change[]> {
-    return (await findTemporary(this.#journal)).map(stored => ({ ...stored, isText: false }))
+    return (await findTemporary(this.#journal, this.#secrets)).map(stored => ({ ...stored, isText: false }))
   }
 
   #aliases(): PathPair[] {
@@ -146,7 +148,7 @@ export class SideEffects {
       const times = this.#ownOutside.get(entry.path) ?? new Set()
       // A script may give a new version an earlier time, so times only choose between those of two machines.
       const isLatest = saved === undefined || times.has(saved.modified) || entry.modified >= saved.modified
-      if (isLatest && !isSameVersion(entry, saved) && !hasSecretContent(stored.file, entry))
+      if (isLatest && !isSameVersion(entry, saved) && !(await this.#secrets.has(stored.file, entry)))
         changed.push({ ...stored, isText: await isText(stored) })
       this.#ownOutside.set(entry.path, times.add(entry.modified))
     }

@@ -4,7 +4,7 @@ import pLimit from 'p-limit'
 import { merge, removeEntry, type Target } from '../merge/merge.ts'
 import { isSameRevision } from '../merge/plan-core.ts'
 import { parentsOf } from '../projects/entry.ts'
-import { entryOf, HELD, isSameTime, isSameVersion, Journal, named } from '../projects/index.ts'
+import { type Entry, entryOf, HELD, isSameTime, isSameVersion, Journal, named } from '../projects/index.ts'
 import { startsWith } from '../snapshots/compare.ts'
 import { isHdf5 } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
@@ -298,6 +298,11 @@ export class WorkingFolder {
     )
     const inUse = files.length === 0 ? undefined : await filesInUse(this.#init.root)
     return files.some(file => inUse!.has(file))
+  }
+
+  /** Whether a file must stay on this node, given its entry with a path in the script's folder. */
+  isSecret(file: string, entry: Entry): Promise<boolean> {
+    return this.#written.isSecret(file, entry)
   }
 
   /** @see outsidePlaces */

@@ -9,10 +9,10 @@ import {
   ENTRIES_PER_TURN,
   type Entry,
   entryAt,
-  hasSecretContent,
   IgnoreRules,
   isBorrowed,
   isPrivateName,
+  isSecretName,
   type Journal,
   MESH_IGNORE
 } from '../projects/index.ts'
@@ -22,6 +22,7 @@ import { databaseOf } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
 import type { NewVersion } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
+import { SecretResults } from './secret-results.ts'
 
 export const LISTED = `${MESH_IGNORE} lists it`
 export const SECRET = 'it has a secret'
@@ -64,8 +65,7 @@ export class WrittenFiles {
   readonly #rules = new IgnoreRules()
   /** The names in each folder that are not borrowed, so that a data set of links is listed only once. */
   readonly #listings = new Map<string, { changedAt: number; names: string[] }>()
-  /** The files that have no secret, each with its size and time, so that only new versions are read. */
-  readonly #harmless = new Map<string, string>()
+  readonly #secrets = new SecretResults()
 
   private constructor(journal: Journal, isGiven: IsGiven) {
     this.#isGiven = isGiven
@@ -81,8 +81,12 @@ export class WrittenFiles {
   }
 
   /** Whether a path in the project stays on its node because it is a download, a cache or a secret. */
-  isLocal(file: string, entry: Entry): boolean {
-    return this.#isUnwanted(file, entry) || this.#hasSecret(file, entry)
+  async isLocal(file: string, entry: Entry): Promise<boolean> {
+    return this.#isUnwanted(file, entry) || (await this.#secrets.has(file, entry))
+  }
+
+  async isSecret(file: string, entry: Entry): Promise<boolean> {
+    return entry.path.split('/').some(isSecretName) || (await this.#secrets.has(file, entry))
   }
 
   /**
@@ -104,7 +108,7 @@ export class WrittenFiles {
       if (own !== '' && !(await this.#isGiven(file, { ...entry, path: join(top, own) }))) {
         if (top !== 'output' && isPrivateName(basename(own))) return void leaveOut?.(file, 'such a name never travels')
         if (leaveOut && this.#isUnwanted(file, entry)) return void leaveOut(file, this.#isCache(file, own) ? undefined : LISTED)
-        if (leaveOut && top !== 'output' && this.#hasSecret(file, entry)) return void leaveOut(file, SECRET)
+        if (leaveOut && (await this.isSecret(file, { ...entry, path: basename(own) }))) return void leaveOut(file, SECRET)
         found.push({ entry: { ...entry, path: join(top, own) }, file, offset: 0 })
       }
       if (entry.type !== 'folder') return
@@ -123,15 +127,6 @@ export class WrittenFiles {
 
   #isUnwanted(file: string, { path, type }: Entry): boolean {
     return this.#isCache(file, path) || this.#rules.ignores(file, type === 'folder')
-  }
-
-  #hasSecret(file: string, entry: Entry): boolean {
-    const version = `${entry.bytes} ${entry.modified}`
-    if (this.#harmless.get(file) === version) return false
-    const isSettled = entry.type === 'file' && Date.now() - entry.modified > COARSE_TIME_MS
-    if (hasSecretContent(file, entry)) return true
-    if (isSettled) this.#harmless.set(file, version)
-    return false
   }
 
   #isCache(file: string, path: string): boolean {

@@ -46,6 +46,7 @@ export async function submitAgain(root: string, job: string) {
     {
       hasOriginal = false,
       args = [] as string[],
+      output = undefined as string | undefined,
       isExclusive = false,
       joinsAppended = false,
       command = undefined as ShellCommand | undefined,
@@ -81,6 +82,7 @@ export async function submitAgain(root: string, job: string) {
       log,
       maxBytes,
       args,
+      output,
       location,
       isExclusive,
       joinsAppended,

@@ -34,6 +34,10 @@ export class Cursor {
     return new Cursor((offset, length) => storage.read(file, offset, length, { signal }), 0, file.size, minWindow)
   }
 
+  static ofSource({ read, size }: { read: Read; size: number }): Cursor {
+    return new Cursor(read, 0, size, MIN_WINDOW_BYTES)
+  }
+
   /** @param start - the position of the bytes in their file */
   static ofBytes(bytes: Uint8Array, start = 0): Cursor {
     const read: Read = async (offset, length) => bytes.subarray(offset - start, offset - start + length)

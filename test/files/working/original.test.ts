@@ -12,7 +12,7 @@ import {
   symlinkSync,
   truncateSync
 } from 'node:fs'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import t from 'tap'
 import { pairPaths, scriptFolders } from '../../../files/index.ts'
@@ -355,4 +355,32 @@ t.test('no snapshot has a copy of a secret that the project would not send', asy
   )
   t.same(textsIn(join(b.cwd, 'code')), { 'notes.txt': 'notes' })
   t.match(lines.join('\n'), /deploy\.pem.* will stay on a .*because it has a secret/)
+})
+
+t.test('a secret in job.output_dir or in an archive reaches only the user', async t => {
+  const { project, since, node } = await submit(t)
+  const output = (name: string) => join(dirname(project), `job-${name}/.output-cpu`)
+  const [a, b] = [await node('a', { ...HOME, output: output('a') }), await node('b', { output: output('b') })]
+  const sources = {
+    named: { 'code/.env': 'LR=1' },
+    key: { 'code/notes.txt': 'x'.repeat(3e6), 'code/token.txt': `hf_${'a'.repeat(30)}` },
+    history: { 'code/.git/config': '' },
+    plain: { 'code/.git/HEAD': '', 'code/notes.txt': 'notes' }
+  }
+  const pack = 'import shutil, sys\nfor kind in ["zip", "tar", "gztar", "bztar", "xztar"]: shutil.make_archive(sys.argv[1], kind)'
+  for (const [name, files] of Object.entries(sources)) {
+    for (const [path, text] of Object.entries(files)) write(join(output('a'), name), path, text)
+    execFileSync('python3', ['-c', pack, join(a.cwd, name)], { cwd: join(output('a'), name) })
+  }
+  write(a.cwd, 'damaged.zip', 'PK')
+  await b.working.update(await a.working.save({ isSettled: true, isLast: true }))
+  const archives = ['plain.tar', 'plain.tar.bz2', 'plain.tar.gz', 'plain.tar.xz', 'plain.zip']
+  t.same(readdirSync(b.cwd).sort(), ['damaged.zip', ...archives, 'train.py'])
+  const saved = [...b.working.snapshot.below('output')].flatMap(([path, { entry }]) => (entry.type === 'file' ? path : []))
+  t.same(saved, ['key/code/notes.txt', 'plain/code/notes.txt'])
+
+  await scriptFolders.cleanUp({ job: 'job', submitted: since, spec: { project } }, { ...a, hasEnded: true, isSubmitter: true, log() {} })
+  t.equal(readdirSync(project).filter(name => /^(named|key|history)\./.test(name)).length, 15)
+  t.equal(readFileSync(join(project, 'runs/job/output/named/code/.env'), 'utf8'), 'LR=1')
+  t.same(textsIn(join(project, 'runs/job/output/key')), { 'code/token.txt': sources.key['code/token.txt'] })
 })

@@ -390,7 +390,10 @@ export class ScriptFiles implements ScriptFolders {
 
   async #saveLast(): Promise<string[]> {
     const { folder } = this.#init
-    const entries = await listFolder(this.outputDir, undefined, Number.POSITIVE_INFINITY)
+    const all = await listFolder(this.outputDir, undefined, Number.POSITIVE_INFINITY)
+    const secrets: string[] = []
+    for (const entry of all) if (await this.#working.isSecret(join(this.outputDir, entry.path), entry)) secrets.push(`${entry.path}/`)
+    const entries = all.filter(({ path }) => !secrets.some(secret => `${path}/`.startsWith(secret)))
     const files = new Map(entries.filter(({ type }) => type === 'file').map(entry => [`output/${entry.path}`, entry]))
     const omit: string[] = []
     const listed = [...files.keys()].filter(name => OUTPUT_FILE.test(name)).slice(0, MAX_LISTED_FILES)

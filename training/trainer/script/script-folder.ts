@@ -11,6 +11,7 @@ import {
   envFilesSought,
   type FileSetting,
   type Log,
+  OUTPUT_FOLDER,
   type PrivateFolder,
   settingsIn,
   settingsMissed,
@@ -85,7 +86,7 @@ export class ScriptFolder {
     this.#init = init
     this.#device = node.slot.slice(node.peer.length + 1).replace(/\W/g, '-')
     this.isShared = splitOf(record.spec) !== undefined
-    this.outputDir = join(folder, `.output-${this.#device}`)
+    this.outputDir = join(folder, OUTPUT_FOLDER + this.#device)
     this.earlier = new EarlierResults({ ...init, folder: this })
   }
 
