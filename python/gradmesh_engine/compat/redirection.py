@@ -102,6 +102,8 @@ class _Patches:
     def __init__(self, redirection: Redirection) -> None:
         self._to = redirection
         self._readlink = os.readlink
+        # The runs of the programs whose ends the script has not seen, by their process ids.
+        self._programs: dict[int, contextlib.ExitStack] = {}
 
     def _absolute(self, path: Any, descriptor: int | None = None) -> str:
         """`shutil.rmtree` names files by the descriptor of their folder."""
@@ -189,13 +191,29 @@ class _Patches:
         connection = self._to.connect(path, named) if is_file and isinstance(named.get("factory", object), type) else None
         return original(database, *args, **options) if connection is None else connection
 
-    def run(self, original: Callable[..., Any], args: Any, *rest: Any, **options: Any) -> Any:
+    def system(self, original: Callable[..., Any], command: Any) -> Any:
+        with self._to.for_program([os.fsdecode(command)], None) as (own, _):
+            return original(own[0])
+
+    def start(self, original: Callable[..., Any], process: Any, args: Any, *rest: Any, **options: Any) -> None:
         is_text = isinstance(args, (str, bytes, os.PathLike))
         words = [os.fsdecode(word) for word in ([args] if is_text else args)]
         cwd = options.get("cwd") and os.fsdecode(options["cwd"])
-        with self._to.for_program(words, cwd) as (own, own_cwd):
+        with contextlib.ExitStack() as run:
+            own, own_cwd = run.enter_context(self._to.for_program(words, cwd))
             given = args if own == words and isinstance(args, (list, tuple)) else own[0] if is_text else own
-            return original(given, *rest, **(options if own_cwd == cwd else options | {"cwd": own_cwd}))
+            original(process, given, *rest, **(options if own_cwd == cwd else options | {"cwd": own_cwd}))
+            self._programs[process.pid] = run.pop_all()
+
+    def wait(self, original: Callable[..., Any], process: Any, *args: Any, **options: Any) -> Any:
+        code = original(process, *args, **options)
+        if code is not None and (run := self._programs.pop(process.pid, None)):
+            run.close()
+        return code
+
+
+def _method(patch: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+    return functools.wraps(original)(lambda *args, **options: patch(original, *args, **options))
 
 
 @functools.cache
@@ -221,9 +239,12 @@ def redirect_through(redirection: Redirection) -> None:
     for name, patch in ways.items():
         replace_in_os(name, patched(patch, getattr(os, name)))
 
-    # The other functions that wait for their program call these.
-    for module, name in ((os, "system"), (subprocess, "run"), (subprocess, "call")):
-        setattr(module, name, functools.wraps(getattr(module, name))(patched(patches.run, getattr(module, name))))
+    # The other functions of `subprocess` and `os.popen` use this class.
+    for holder, name, patch in ((os, "system", patches.system), (subprocess.Popen, "__init__", patches.start)):
+        setattr(holder, name, functools.wraps(getattr(holder, name))(patched(patch, getattr(holder, name))))
+    # A program may end after the redirection has.
+    for name in ("wait", "poll"):
+        setattr(subprocess.Popen, name, _method(patches.wait, getattr(subprocess.Popen, name)))
 
     original_open = io.open
     accessor = getattr(sys.modules.get("pathlib"), "_NormalAccessor", None)

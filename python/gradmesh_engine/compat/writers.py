@@ -23,6 +23,9 @@ NATIVE_WRITERS = [
     ("cv2", "imwrite", 0, "filename"),
     ("soundfile", "write", 0, "file"),
     ("pyarrow.parquet", "write_table", 1, "where"),
+    ("pyarrow.parquet", "ParquetWriter.__init__", 1, "where"),
+    ("pyarrow.feather", "write_feather", 1, "dest"),
+    ("torch.profiler", "profile.export_chrome_trace", 1, "path"),
 ]
 NATIVE_READERS = [
     ("safetensors", "safe_open", 0, "filename"),
@@ -31,6 +34,7 @@ NATIVE_READERS = [
     ("soundfile", "read", 0, "file"),
     ("pyarrow", "memory_map", 0, "path"),
     ("pyarrow.parquet", "read_table", 0, "source"),
+    ("pyarrow.feather", "read_table", 0, "source"),
 ]
 _REPLACING = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 _H5PY_FLAGS = {"r": os.O_RDONLY, "w": _REPLACING}

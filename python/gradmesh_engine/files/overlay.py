@@ -22,6 +22,7 @@ import os
 import re
 import shutil
 import stat
+import sys
 import time
 import weakref
 from collections.abc import Iterator, Sequence
@@ -32,6 +33,7 @@ from .audit import is_own_work, own_work
 from .borrowed import BORROWED
 from .commands import with_paths
 from .outside import OutsideWrites
+from .running import Program, RunningPrograms, version_of
 
 if TYPE_CHECKING:
     from .databases import Connection
@@ -40,6 +42,8 @@ if TYPE_CHECKING:
 PREPARED_BYTES = 2**20
 # A follower that opens a larger file for reading and writing uses its data, as `np.memmap` does by default, and gets no copy.
 _MAX_COPIED_BYTES = 2**26
+# The limit for a file that the script is evidently going to change, such as a database.
+_MAX_UPDATED_BYTES = 2**32
 # The clock of a file server may differ from that of the submitting node.
 _CLOCK_TOLERANCE_S = 600
 _MAX_LINKS = 40
@@ -87,10 +91,12 @@ class Overlay:
         # The real paths of the databases that have a private version.
         self._databases: set[str] = set()
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
-        if not is_trial:
-            shutil.rmtree(folder, ignore_errors=True)
+        self._running = RunningPrograms(folder)
 
     def open(self, is_starting: bool = True) -> None:
+        if not (self.is_open or self.is_trial):
+            with own_work():
+                shutil.rmtree(self._folder, ignore_errors=True)
         for connection in [] if self.is_open else self._connections_to():
             connection.guard(not connection.in_transaction)
         self.is_open = True
@@ -101,7 +107,7 @@ class Overlay:
         return not self.is_open or is_own_work()
 
     def for_reading(self, path: str, follows: bool = True) -> str:
-        if self._names.isdisjoint(path.split(os.sep)):
+        if self._names.isdisjoint(path.split(os.sep)) and not any(program.named for program in self._running.all):
             return path
         with own_work():
             real = self._resolve(path, follows)
@@ -121,6 +127,9 @@ class Overlay:
             if found == real and os.path.exists(real) and not os.access(real, os.W_OK):
                 return path
             own = self._prepare(real)
+            if self._running.has_unchanged(real):
+                os.remove(own)
+                self._running.forget(real)
             if flags & os.O_TRUNC:
                 self._copies.pop(real, None)
             elif real in self._copies and not flags & os.O_APPEND:
@@ -135,7 +144,7 @@ class Overlay:
     def connect(self, path: str, options: dict[str, Any]) -> Connection | None:
         with own_work():
             real = self._resolve(path, follows=True)
-            if self._find(real) == real and not self._counts(real, os.O_RDWR):
+            if self._find(real) == real and not self._counts(real, os.O_RDWR | os.O_CREAT):
                 return None
             # Most scripts never import SQLite.
             from . import databases
@@ -156,19 +165,26 @@ class Overlay:
     @contextlib.contextmanager
     def for_program(self, words: list[str], cwd: str | None) -> Iterator[tuple[list[str], str | None]]:
         """Gives a program private copies of the job's places that its command names, and of all that it is to remove."""
-        lent: dict[str, tuple[int, int]] = {}
+        program = Program()
 
         def locate(path: str, removes: bool) -> str | None:
             real = self._resolve(os.path.join(cwd or os.curdir, path), follows=not removes or path.endswith(os.sep))
-            return self._folder + real if self._must_lend(real, removes) and self._lend(real, lent, may_link=removes) else None
+            if not (self._must_lend(real, removes) and self._lend(real, program, may_link=removes)):
+                return None
+            program.named.append(real)
+            return self._folder + real
 
         with own_work():
             command = with_paths(words, locate), cwd and (locate(os.curdir, False) or cwd)
+        self._running.all.append(program)
         try:
             yield command
         finally:
-            with own_work():
-                self._take_back(lent)
+            # The script need not wait for its program.
+            if not sys.is_finalizing():
+                self._running.forward()
+                with own_work():
+                    self._take_back(program)
 
     def note_shared(self, paths: Sequence[str]) -> None:
         """Warns of those of the job's places that a program may change without a copy, although this trainer is not the main one."""
@@ -236,6 +252,14 @@ class Overlay:
     def note_file(self, file: IO[Any]) -> None:
         self._files.add(file)
 
+    def flush(self) -> None:
+        """Writes out what Python has buffered for the files that the script has opened here, also once those are real."""
+        for file in list(self._files):
+            # Another thread may have closed it.
+            with contextlib.suppress(ValueError):
+                file.flush()
+        self._running.forward()
+
     def settle(self) -> None:
         """Lets the job's files replace what the script has written at its start, and brings back those that it has removed."""
         with own_work():
@@ -248,6 +272,7 @@ class Overlay:
             for own, real in self._changes():
                 if self._is_of_job(real) and not os.path.isdir(own):
                     os.remove(own)
+                    self._running.forget(real)
 
     def keep_prepared(self, min_bytes: int = PREPARED_BYTES) -> bool:
         """Makes the new files real if they have this size, so that native code and later jobs find them. Returns whether it has."""
@@ -277,7 +302,7 @@ class Overlay:
         """
         with own_work():
             self.is_open = False
-            self._flush()
+            self.flush()
             superseded = [real for real in self._databases if not is_first and self._is_of_job(real, _CLOCK_TOLERANCE_S)]
             lost = [connection.real for connection in self._connections_to(*superseded) if superseded and connection.in_transaction]
             for real in superseded:
@@ -298,6 +323,7 @@ class Overlay:
             self._move_out([(own, real) for own, real in changes if not (resumes and self._keep_rows(own, real))])
             lost += [real for descriptor, real in self._descriptors() if not self._continue(descriptor, real)]
             shutil.rmtree(self._folder, ignore_errors=True)
+            self._running.release()
             self._removed.clear()
             self._names.clear()
             self._copies.clear()
@@ -377,7 +403,7 @@ class Overlay:
         is_known = os.path.join(real, "").startswith((*self._outside.named, *(os.path.join(path, "") for path in self._made)))
         return is_known and (self._is_of_job(real) or (not os.path.lexists(real) and self._is_of_job(os.path.dirname(real))))
 
-    def _lend(self, real: str, lent: dict[str, tuple[int, int]], may_link: bool) -> bool:
+    def _lend(self, real: str, program: Program, may_link: bool) -> bool:
         """Completes the private version of a path. With `may_link`, links stand for what is too much to copy. Returns whether it has."""
         paths = [real] if os.path.lexists(self._find(real)) else []
         opened = set()
@@ -394,24 +420,30 @@ class Overlay:
             own = self._folder + path
             # The main trainer may have removed it meanwhile.
             with contextlib.suppress(FileNotFoundError):
+                # Another program may be reading its own copy.
+                if self._running.has_unchanged(path):
+                    os.remove(own)
                 if path in opened:
                     os.makedirs(own, exist_ok=True)
                 elif not may_link and (os.path.isfile(path) or os.path.islink(path)):
                     shutil.copy2(path, own, follow_symlinks=False)
                 else:
                     os.symlink(BORROWED + path[1:], own)
-                lent[path] = _version_of(own)
+                program.lent[path] = version_of(own)
         return True
 
-    def _take_back(self, lent: dict[str, tuple[int, int]]) -> None:
+    def _take_back(self, program: Program) -> None:
         """Keeps only a program's changes, so that the script goes on to see the main trainer's."""
-        for real, version in reversed(lent.items()):
+        if program not in self._running.all:
+            return
+        self._running.all.remove(program)
+        for real, version in reversed(program.lent.items()):
             own = self._folder + real
             if not os.path.lexists(own):
                 self._hide(real)
             elif _is_folder(own):
                 self._names.update(os.listdir(own))
-            elif _version_of(own) == version:
+            elif version_of(own) == version and not self._running.has_lent(real):
                 os.remove(own)
 
     def _counts(self, real: str, flags: int) -> bool:
@@ -419,7 +451,8 @@ class Overlay:
             return False
         with contextlib.suppress(OSError):
             status = os.stat(real)
-            is_data = flags & os.O_RDWR and not flags & (os.O_TRUNC | os.O_APPEND) and status.st_size > _MAX_COPIED_BYTES
+            limit = _MAX_UPDATED_BYTES if flags & os.O_CREAT else _MAX_COPIED_BYTES
+            is_data = flags & os.O_RDWR and not flags & (os.O_TRUNC | os.O_APPEND) and status.st_size > limit
             return stat.S_ISREG(status.st_mode) and (self.is_trial or not is_data)
         # A place that cannot be written fails as it would for the main trainer.
         parent = self._find(os.path.dirname(real))
@@ -453,7 +486,7 @@ class Overlay:
         own = self._folder + real
         if self._is_hidden(real):
             return own
-        if os.path.lexists(own):
+        if os.path.lexists(own) and not self._running.has_unchanged(real):
             return real if os.path.isdir(real) and os.path.isdir(own) and not os.path.islink(own) else own
         return real
 
@@ -507,13 +540,15 @@ class Overlay:
         changes = []
         for entry in list(os.scandir(self._folder + folder)) if os.path.isdir(self._folder + folder) else []:
             real = self.shown(entry.path)
+            if self._running.has_unchanged(real):
+                continue
             changes += self._changes(real) if entry.is_dir(follow_symlinks=False) and os.path.isdir(real) else [(entry.path, real)]
         return changes
 
     def _move_out(self, changes: list[tuple[str, str]]) -> None:
         if not changes:
             return
-        self._flush()
+        self.flush()
         moved = tuple(os.path.join(real, "") for _, real in changes)
         with self._leaving_databases([real for real in self._databases if os.path.join(real, "").startswith(moved)], commits=True):
             descriptors = [(descriptor, real) for descriptor, real in self._descriptors() if os.path.join(real, "").startswith(moved)]
@@ -548,11 +583,6 @@ class Overlay:
                 if target.startswith(self._folder + os.sep) and stat.S_ISREG(os.fstat(int(name)).st_mode):
                     yield int(name), self.shown(target).removesuffix(" (deleted)")
 
-    def _flush(self) -> None:
-        for file in list(self._files):
-            if not file.closed:
-                file.flush()
-
 
 def _changed_at(path: str) -> float:
     try:
@@ -563,11 +593,6 @@ def _changed_at(path: str) -> float:
 
 def _is_folder(path: str) -> bool:
     return os.path.isdir(path) and not os.path.islink(path)
-
-
-def _version_of(path: str) -> tuple[int, int]:
-    status = os.lstat(path)
-    return status.st_size, status.st_mtime_ns
 
 
 def _is_unchanged_copy(own: str, real: str) -> bool:
