@@ -60,6 +60,11 @@ export class Journal {
   readonly outside = new Map<string, number>()
   /** Those that an attached script's main trainer keeps open to add to them. Python may not have written out what it has added. */
   readonly growing = new Map<string, number>()
+  /** The main trainer's logs among them, each with its size before the steps, and with the last step after which it had that. */
+  readonly extended = new Map<string, number>()
+  readonly unextended = new Map<string, number>()
+  /** The logs to which another program has appended too. */
+  readonly contested = new Map<string, number>()
   /** Those of these paths that are at a place which an argument names, and such places if they did not exist at the start. */
   readonly named = new Map<string, number>()
   /** Files in the project that the script has opened for their content, each with the time at which a process first did. */

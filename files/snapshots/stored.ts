@@ -41,6 +41,17 @@ export interface Version extends Entry {
   step?: number
   /** For a record of working/undo-log.ts that has no content: what was at its path. A number is the length of a file that has grown. */
   was?: 'absent' | 'unknown' | number | undefined
+  /** For a record of working/outside-logs.ts. */
+  lengths?: LogLengths
+}
+
+export interface LogLengths {
+  /** The length before the job's steps, and the last step after which the log still had it. */
+  first: [step: number, bytes: number]
+  /** The length at each of the latest checkpoints, with a digest of those bytes. */
+  at: [step: number, bytes: number, digest: string][]
+  /** It is set if another program has appended to the log too. */
+  isContested?: true
 }
 
 export interface Extent {

@@ -30,7 +30,7 @@ const SAVE_ATTEMPTS = 3
 /** The node's side of a job's snapshots. */
 export interface SnapshotStore {
   /** Returns the local paths of a snapshot's chain, which the node fetches if necessary. Without an id, that is the newest snapshot. */
-  locateSnapshot(id?: string, options?: { priority: 'background' | 'awaited' }): Promise<string[]>
+  locateSnapshot(id?: string, options?: { priority: 'background' | 'awaited'; onlyArchives?: boolean }): Promise<string[]>
   /** Announces a file of the job. Unless `waits` is false, it also waits until another node has a copy. */
   offer(name: string, options?: { waits: boolean; givesWay?: boolean }): Promise<void>
   /** Says that somebody now waits for the offers that give way to the script. */
@@ -130,7 +130,12 @@ export class SnapshotWriter {
   /** Takes a snapshot that only adds results of earlier jobs, so the script may be in the middle of a step. */
   async takeEarlier(reads: readonly Read[], options: SaveOptions): Promise<void> {
     const changed = reads.map(asEarlier).filter(({ entry }) => !this.#checkout.snapshot.files.has(entry.path))
-    if (changed.length > 0) await this.#write({ changed, removed: [] }, new Set(), options)
+    await this.takeRecords(changed, options)
+  }
+
+  /** Takes a snapshot that only adds entries which are not in the script's folders. */
+  async takeRecords(changed: Change[], options: SaveOptions): Promise<Difference | undefined> {
+    return changed.length === 0 ? undefined : await this.#write({ changed, removed: [] }, new Set(), options)
   }
 
   async #awaitOffers(): Promise<void> {

@@ -17,10 +17,13 @@ import { AwaitedFiles } from './awaited-files.ts'
 import { findChanges } from './changes.ts'
 import { Checkout } from './checkout.ts'
 import { discardChanges } from './discard.ts'
+import { lostRecordOf, stillLost } from './lost-saves.ts'
 import { type OutsidePlace, outsidePlaces } from './outside.ts'
+import { cutLogs, logRecordsFor } from './outside-logs.ts'
 import type { Read } from './reads.ts'
 import { linksAmong, type PathPair } from './saved-paths.ts'
 import { placesNamedBy, SideEffects } from './side-effects.ts'
+import { SmallFiles } from './small-files.ts'
 import { type Difference, type SaveOptions, SnapshotWriter, type SnapshotWriterInit } from './snapshot-writer.ts'
 import { undoAfter } from './undo-log.ts'
 import { type Change, type Changes, isText, WrittenFiles } from './written-files.ts'
@@ -70,6 +73,7 @@ export class WorkingFolder {
   readonly #writer: SnapshotWriter
   readonly #written: WrittenFiles
   readonly #awaited: AwaitedFiles
+  readonly #small: SmallFiles
   readonly #inTurn = pLimit(1)
   /** What an earlier worker on this node had from the job's snapshots, as this one has found it. */
   #leftovers: Stored[] = []
@@ -86,6 +90,7 @@ export class WorkingFolder {
     this.#checkout = checkout
     this.#written = written
     this.#awaited = new AwaitedFiles(dirname(journal.path))
+    this.#small = new SmallFiles(checkout)
     this.sideEffects = new SideEffects(journal, init, init.location, placesNamedBy(init))
     this.#writer = new SnapshotWriter(init, checkout, this.sideEffects, this.#awaited)
     checkout.leftOut.report(journal)
@@ -146,6 +151,49 @@ export class WorkingFolder {
     } finally {
       if (priority !== undefined) await this.#inTurn(() => this.#release(id ?? this.snapshot.id))
     }
+  }
+
+  /** Gives the script those awaited files of a snapshot that need none of its large ones. */
+  async placeSmall(id: string): Promise<void> {
+    const archives = await this.#init.store.locateSnapshot(id, { priority: 'background', onlyArchives: true })
+    await this.#inTurn(async () => {
+      if (!this.isAuthoritative && !this.#isClosed) await this.#small.place(await Snapshot.read(archives, this.snapshot), this.#awaited)
+    })
+  }
+
+  /**
+   * Continues the files of a main trainer whose last saves may be lost. The next snapshot has the small ones that have arrived.
+   *
+   * @param announced - the versions in its snapshots that have not arrived
+   * @param unsaved - the paths that it has written since those
+   * @returns the paths that lack their last save. The end of a log does not count.
+   */
+  salvage(announced: readonly Version[], unsaved: readonly string[]): Promise<string[]> {
+    return this.#inTurn(async () => {
+      await this.#small.salvage()
+      const { entryOf: local } = this.#checkout
+      const own = new Set((await this.#changes()).changed.map(({ entry }) => entry.path))
+      const isLost = ({ path, modified }: Version) =>
+        !isSameTime(local(path)?.modified ?? 0, modified) && (local(path)?.modified ?? 0) < modified
+      const saves = announced.filter(entry => entry.type === 'file' && !entry.step && !entry.isPrepared && isLost(entry))
+      const isSave = (path: string) => local(path)?.type !== 'folder' && !this.snapshot.files.get(path)?.entry.step && !own.has(path)
+      return [...new Set([...saves.map(({ path }) => path), ...unsaved.filter(isSave)])].filter(path => !isLog(path))
+    })
+  }
+
+  /** Takes a snapshot that only says which saves are lost. See lost-saves.ts. */
+  noteLost(paths: readonly string[], options: SaveOptions): Promise<Difference | undefined> {
+    return this.#inTurn(() =>
+      this.#writer.takeRecords(
+        paths.map(path => lostRecordOf(this.snapshot, path)),
+        options
+      )
+    )
+  }
+
+  /** @see stillLost */
+  stillLost(): string[] {
+    return stillLost(this.#checkout)
   }
 
   /** Undoes what a stopped script has done since the last snapshot, except to some files. */
@@ -289,6 +337,18 @@ export class WorkingFolder {
     return this.#inTurn(() => undoAfter(this.#checkout, step))
   }
 
+  /** Takes a snapshot that only has the lengths of the logs outside the project, unless those are known. @see logRecordsFor */
+  noteLogs(checkpoint: number | undefined, options: SaveOptions): Promise<Difference | undefined> {
+    // The script is about to go on.
+    const atCheckpoint = checkpoint === undefined ? undefined : logRecordsFor(this.#checkout, checkpoint)
+    return this.#inTurn(() => this.#writer.takeRecords(atCheckpoint ?? logRecordsFor(this.#checkout), options))
+  }
+
+  /** @see cutLogs */
+  cutLogs(step: number, folder: string): Promise<{ cut: string[]; kept: string[] }> {
+    return this.#inTurn(() => cutLogs(this.#checkout, step, folder))
+  }
+
   /** Whether the script has one of these files open already, so that nothing can make it wait for the new version. */
   async isReading(changed: readonly Version[]): Promise<boolean> {
     const files = changed.flatMap(entry =>
@@ -406,9 +466,11 @@ export class WorkingFolder {
       this.#checkout.bases.set(entry.path, { local: entry })
       if (this.#init.isExclusive && !this.journal.given.has(file)) files.set(entry.path, undefined)
     }
-    for (const path of new Set([...before.working.keys(), ...deleted, ...next.working.keys()])) {
+    const early = this.#small.overtake(next.id)
+    for (const path of new Set([...before.working.keys(), ...deleted, ...next.working.keys(), ...early])) {
       const stored = next.working.get(path)
-      if (isSameRevision(stored?.entry, before.working.get(path)?.entry)) continue
+      if (this.#small.isAhead(path, next.id)) continue
+      if (isSameRevision(stored?.entry, before.working.get(path)?.entry) && !early.has(path)) continue
       if ((this.#awaited.get(this.#checkout.fileOf(path))?.snapshot ?? '') > next.id) continue
       const ahead = this.#ahead.get(path) ?? ''
       if (stored === undefined ? ahead <= next.id : ahead < next.id) files.set(path, stored)
@@ -492,6 +554,7 @@ export class WorkingFolder {
     for (const path of paths) {
       const stored = this.snapshot.working.get(path)
       // A later version, or its removal, is on its way.
+      if (this.#small.isAhead(path, this.snapshot.id)) continue
       if (this.#awaited.get(fileOf(path)) !== undefined || (this.#ahead.get(path) ?? '') > this.snapshot.id) bases.delete(path)
       // The whole file is placed, because the lines before the job's may be missing here.
       else if (stored !== undefined && !this.#isPrepared(stored.entry))
@@ -509,6 +572,7 @@ export class WorkingFolder {
   async #release(id: string): Promise<void> {
     const { cwd, output, node, log } = this.#init
     const lost: string[] = []
+    if (id > this.snapshot.id) this.#small.giveUp(id)
     for (const { entry, file, snapshot } of this.#awaited.list()) {
       if (snapshot > id || ![cwd, output].some(root => file.startsWith(`${root}/`))) continue
       const stored = this.snapshot.files.get(entry.path)

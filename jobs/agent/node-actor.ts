@@ -112,9 +112,9 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         checkLocal(from)
         return completeCheckpoints(init.files.list(jobNamed(jobs, job)).map(file => file.name))
       },
-      snapshot: ({ from }, { job, id, priority = 'awaited' }) => {
+      snapshot: ({ from }, { job, id, priority = 'awaited', onlyArchives }) => {
         checkLocal(from)
-        return init.files.snapshotPaths(jobNamed(jobs, job), id, priority)
+        return init.files.snapshotPaths(jobNamed(jobs, job), id, priority, { onlyArchives })
       },
       agree: ({ from }, { job, slot, name, text }) => {
         checkLocal(from)

@@ -3,7 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { MalformedError, NotFoundError, orTimeout } from '../../common/index.ts'
 import type { JobFile } from '../../files/job-files.ts'
-import { snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
+import { isObject, snapshotChain, snapshotOf } from '../../files/snapshots/names.ts'
 import { commitObjects } from '../../files/snapshots/objects.ts'
 import type { Priority } from '../../mesh/index.ts'
 import { readHashNote } from '../../system/disk/index.ts'
@@ -315,13 +315,18 @@ export class Files {
    * @param id - a snapshot that another node has just offered; a later one may take its place. @default the newest that a live node holds
    * @throws NotFoundError
    */
-  async snapshotPaths(job: LocalJob, id = '', priority: Priority = job.result === undefined ? 'background' : 'awaited'): Promise<string[]> {
+  async snapshotPaths(
+    job: LocalJob,
+    id = '',
+    priority: Priority = job.result === undefined ? 'background' : 'awaited',
+    { onlyArchives = false } = {}
+  ): Promise<string[]> {
     await this.#holdings.discovered(job)
     let end: number | undefined
     let askedAt = performance.now()
     for (;;) {
       try {
-        return await this.#newestChain(job, id, priority)
+        return await this.#newestChain(job, id, priority, onlyArchives)
       } catch (error) {
         // The offer may still be on its way, or a newer snapshot may have replaced this one.
         if (!(error instanceof NotFoundError) || this.#init.closed.aborted) throw error
@@ -338,9 +343,9 @@ export class Files {
   }
 
   /** @throws NotFoundError unless a live node holds the snapshot `id` or a later one */
-  async #newestChain(job: LocalJob, id: string, priority: Priority): Promise<string[]> {
+  async #newestChain(job: LocalJob, id: string, priority: Priority, onlyArchives: boolean): Promise<string[]> {
     const held = this.held(job)
-    const chain = snapshotChain(held.keys())
+    const chain = snapshotChain(held.keys()).filter(name => !(onlyArchives && isObject(name)))
     if ((snapshotOf(chain.at(-1) ?? '') ?? '') < id) throw new NotFoundError(`no live node holds the latest files of job ${job.record.job}`)
     const isNew = chain.some(name => !job.files.has(name))
     const releases = chain.map(name => this.#holdings.old.hold(job, name))

@@ -65,8 +65,12 @@ export class Notices {
   }
 
   /** Returns the local paths of the chain of a snapshot, or else of the newest one. */
-  locateSnapshot(id?: string, { priority = 'awaited' }: { priority?: Priority } = {}): Promise<string[]> {
-    return this.node.call('snapshot', { job: this.caller.job, priority, ...(id !== undefined && { id }) }, { deadline: FILES_TIMEOUT_MS })
+  locateSnapshot(
+    id?: string,
+    { priority = 'awaited', onlyArchives = false }: { priority?: Priority; onlyArchives?: boolean } = {}
+  ): Promise<string[]> {
+    const request = { job: this.caller.job, priority, ...(id !== undefined && { id }), ...(onlyArchives && { onlyArchives }) }
+    return this.node.call('snapshot', request, { deadline: FILES_TIMEOUT_MS })
   }
 
   /** Has the node fetch wheels from other nodes. */

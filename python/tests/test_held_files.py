@@ -14,7 +14,7 @@ def test_a_log_reports_the_position_of_its_new_end(tmp_path, mode):
     path = tmp_path.resolve() / "train.log"
     path.write_text("a long line from before the rotation\n")
     with open(path, mode) as log:
-        held = HeldFiles(Mock(), (str(path.parent),))
+        held = HeldFiles(Mock(), lambda other: other.startswith(str(path.parent)))
         held.flush()
         path.write_text("short\n")
         held.move_to_ends()

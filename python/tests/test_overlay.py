@@ -15,6 +15,7 @@ EARLIER = {"log.csv": "header\n1\n", "model.pt": "finished", "epoch/best.pt": "b
 START = """
 import glob, logging, os, shutil, sqlite3, subprocess, sys, tarfile, tempfile
 from pathlib import Path
+from gradmesh_engine.files.audit import own_work
 from gradmesh_engine.files.writes import Writes
 out, role, since = Path(sys.argv[1]), sys.argv[2], float(sys.argv[3])
 if role != "plain":
@@ -192,6 +193,9 @@ PROGRAMS = [
     "subprocess.check_call(['cp', out / 'log.csv', out / 'epoch/new.csv'])",
     "os.system(f'echo new > {out}/model.pt; cat {out}/epoch/*.pt >> {out}/log.csv')",
     "print(subprocess.check_output(['cat', out / 'log.csv']))",
+    "subprocess.Popen(['tee', out / 'log.csv'], stdin=subprocess.PIPE).communicate(b'new')",
+    "print(os.popen(f'cp {out}/log.csv {out}/model.pt; rm {out}/epoch/best.pt').close())",
+    "subprocess.Popen(['touch', 'ready'], cwd=out)\nwhile not (out / 'ready').exists(): pass",
 ]
 
 
@@ -205,10 +209,87 @@ def test_a_follower_sees_later_changes_to_what_its_program_has_only_read(tmp_pat
     assert run(tmp_path, code, "follower")[0] == "newer\n"
 
 
+def test_a_follower_sees_the_real_files_while_its_programs_have_copies(tmp_path):
+    code = """
+first, second = (subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=out) for _ in range(2))
+overlay.settle()
+main("echo -n newer > model.pt")
+print((out / "model.pt").read_text())
+for program in (first, second):
+    program.communicate()
+    print((out / "model.pt").read_text(), (out / "log.csv").exists())
+"""
+    assert run(tmp_path, code, "follower")[0] == "newer\nnewer True\nnewer True\n"
+
+
+def test_the_running_program_of_a_new_main_trainer_continues_the_real_files(tmp_path):
+    code = """
+command = f"tee {out}/log.csv; echo -n late > {out}/model.pt"
+tee = subprocess.Popen(command, shell=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+tee.stdin.write(b"header\\n")
+while (out / "log.csv").read_text() != "header\\n":
+    pass
+overlay.settle()
+print(overlay.close(is_first=False))
+tee.communicate(b"2\\n")
+"""
+    assert run(tmp_path, code, "follower") == ("[]\n", encoded(EARLIER | {"log.csv": "header\n1\n2\n", "model.pt": "late"}))
+
+
+NATIVE = {
+    "h5py": "with h5py.File(path, 'a') as file: file['x'] = [1]",
+    "sqlite3": "database = sqlite3.connect(path); database.execute('create table x (y)'); database.close()",
+    "pyarrow": "from pyarrow import feather, parquet; table = pyarrow.table({'x': [1]}); feather.write_feather(table, str(path))\n"
+    "parquet.ParquetWriter(path, table.schema).close(); assert parquet.read_table(path).schema == table.schema",
+}
+
+
+@pytest.mark.parametrize("library", NATIVE)
+def test_native_code_of_a_follower_changes_no_large_file(tmp_path, library):
+    pytest.importorskip(library)
+    code = f"""
+import {library}
+path = out / "large"
+overlay.close(is_first=True)
+{NATIVE[library].replace("'x'", "'w'").replace("table x", "table w")}
+os.truncate(path, 2**26 + 2**20)
+before = os.stat(path).st_mtime_ns
+overlay.open()
+{NATIVE[library]}
+assert os.stat(path).st_mtime_ns != before
+main("stat -c %.9Y large | tr -d .")
+print(before)
+"""
+    found, before = run(tmp_path, code, "follower")[0].split()
+    assert found == before
+
+
+def test_the_main_trainer_notes_its_logs_and_the_one_to_which_another_program_appends(tmp_path):
+    code = """
+overlay.close(is_first=True)
+held = open(out / "held.txt", "w")
+held.write("header\\n")
+writes.outside.begin_steps(0)
+for step in (1, 2, 3):
+    held.write("row\\n")
+    (out / "model.pt").write_text("new")
+    for name in ("log.csv", "shared.csv") if step > 1 else ():
+        with open(out / name, "a") as file:
+            file.write("row\\n")
+    writes.outside.logs.after_step(step)
+    main("echo other >> shared.csv")
+records = [record.replace(f"{out}/", "") for record in Path("../job/work/journal").read_text().split("\\0")]
+print(*sorted(record for record in records if "extended" in record or "contested" in record), (out / "held.txt").stat().st_size, sep=",")
+"""
+    lengths = "contested 0 shared.csv,extended 6 shared.csv,extended 7 held.txt,extended 9 log.csv"
+    assert run(tmp_path, code, "follower")[0] == f"{lengths},unextended 0 held.txt,unextended 1 log.csv,unextended 1 shared.csv,19\n"
+
+
 DATABASE = """
 def of_main(statement):
     code = f"import sqlite3; c = sqlite3.connect({str(out / 'study.db')!r}); print(c.execute({statement!r}).fetchall()); c.commit()"
-    return subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, env={}).communicate()[0].strip()
+    with own_work():
+        return subprocess.check_output([sys.executable, "-c", code], text=True, env={}).strip()
 def rows():
     return [row["who"] for row in database.execute("select who from steps")]
 for statement in ("pragma journal_mode = MODE", "create table steps (who)", "insert into steps values ('main')"):

@@ -8,6 +8,7 @@ import gc
 import io
 import os
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -37,11 +38,11 @@ class _Held:
 
 
 class HeldFiles:
-    """The open files in some folders. It is true if there are any."""
+    """The open files among the real paths that `is_watched` accepts. It is true if there are any."""
 
-    def __init__(self, journal: Journal, folders: tuple[str, ...]) -> None:
+    def __init__(self, journal: Journal | None, is_watched: Callable[[str], bool]) -> None:
         self._journal = journal
-        self._folders = folders
+        self._is_watched = is_watched
         # The key is a descriptor and an inode.
         self._files: dict[tuple[int, int], _Held] = {}
 
@@ -63,6 +64,10 @@ class HeldFiles:
                 held.version = (status.st_size, status.st_mtime_ns)
         return changed
 
+    def texts(self) -> set[str]:
+        """Returns the files that the script adds to at their ends, as of the last `flush`."""
+        return {held.path for held in self._files.values() if held.use is not Use.BINARY}
+
     def move_to_ends(self) -> None:
         """Lets the script write on after the lines that its texts have got from another trainer."""
         for held in self._files.values():
@@ -81,7 +86,7 @@ class HeldFiles:
         for descriptor in map(int, os.listdir(_DESCRIPTORS)):
             with contextlib.suppress(OSError):
                 path = os.readlink(f"{_DESCRIPTORS}/{descriptor}")
-                if not path.startswith(self._folders):
+                if not self._is_watched(path):
                     continue
                 flags, status = fcntl.fcntl(descriptor, fcntl.F_GETFL), os.fstat(descriptor)
                 if flags & os.O_ACCMODE == os.O_RDONLY or status.st_nlink == 0:
@@ -92,6 +97,8 @@ class HeldFiles:
         # The script may have opened the same file again, and have got the same descriptor.
         _find_objects([held for key, held in found.items() if key not in self._files or _is_reopened(held)])
         self._files = found
+        if self._journal is None:
+            return
         uses = {held.path: held.use for held in found.values()}
         with contextlib.suppress(OSError):
             self._journal.add_all("held", {path: int(uses.get(path, Use.CLOSED)) for path in before ^ uses.keys()})

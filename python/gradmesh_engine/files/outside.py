@@ -11,6 +11,7 @@ import time
 from collections.abc import Sequence
 
 from .journal import Journal
+from .logs import OutsideLogs
 
 _LIBRARY_VARIABLE = re.compile("_HOME$|CACHE|^GRADMESH_")
 # Hugging Face's cache may be in any folder, and native code reads it.
@@ -20,6 +21,7 @@ _HUB_CACHE = re.compile("/(models|datasets)--")
 class OutsideWrites:
     def __init__(self, journal: Journal, arguments: Sequence[str]) -> None:
         self._journal = journal
+        self.logs = OutsideLogs(journal)
         values = (argument.rpartition("=")[2] for argument in arguments)
         self.named = [as_prefix(os.path.expanduser(value)) for value in values if value.startswith(("/", "../", "~/"))]
         # The paths that have been noted since `take_news`, and whether anything else has happened that the node should know.
@@ -33,11 +35,14 @@ class OutsideWrites:
         state = os.path.dirname(jobs) if os.path.basename(jobs) == "jobs" else journal.job_folder
         self._of_node = (as_prefix(state), as_prefix(os.path.dirname(journal.folder)), "/dev/", "/run/user/", "/run/lock/")
 
-    def add(self, path: str, is_written: bool = True) -> None:
+    def add(self, path: str, is_written: bool = True, appends: bool = False) -> None:
         """Notes a real path with the time, which shows later whether the script has changed what it has opened."""
-        if path in self._written or not self._may_be_result(path):
+        if path in self._written:
+            return self.logs.note_write(path, appends)
+        if not self._may_be_result(path):
             return
         if is_written:
+            self.logs.note_write(path, appends)
             self._fresh.add(path)
             self._written.add(path)
             self._journal.add("outside", path, 1000 * time.time())
@@ -57,12 +62,13 @@ class OutsideWrites:
         has_news, self._has_news = self._has_news, False
         return has_news or any(map(os.path.lexists, list(fresh)))
 
-    def begin_steps(self) -> None:
+    def begin_steps(self, step: int) -> None:
         """Makes every further write news, and notes the logs that the script has open, to which it writes without any event."""
         # Windows lacks this module, and imports this file when a script runs under plain `python`.
         import fcntl
 
         self._written = set()
+        self.logs.begin_steps(step)
         for descriptor in map(int, os.listdir("/proc/self/fd")):
             with contextlib.suppress(OSError):
                 path, flags = os.readlink(f"/proc/self/fd/{descriptor}"), fcntl.fcntl(descriptor, fcntl.F_GETFL)

@@ -326,8 +326,8 @@ class Writes:
             with contextlib.suppress(OSError):
                 self._note_outside(path)
 
-    def _note_outside(self, path: str) -> None:
-        self.outside.add(path)
+    def _note_outside(self, path: str, appends: bool = False) -> None:
+        self.outside.add(path, appends=appends)
         # Libraries leave sockets and caches there.
         top = self.outside.temporary_entry_of(path)
         if top is not None and not self.journal.has("temporary", top) and is_users_save(frame_of_event()):
@@ -340,7 +340,7 @@ class Writes:
         # A full disk fails the script's own call too, with a better message.
         with contextlib.suppress(OSError):
             if not self._is_saved(path):
-                self._note_outside(path)
+                self._note_outside(path, appends)
             elif appends and os.path.exists(path):
                 self.appended.add(path)
                 self.journal.add("appended", path, os.path.getsize(path))

@@ -65,6 +65,46 @@ t.test('a large file is awaited, and the earlier version returns if it is lost o
   for (const name of ['last.pt', 'given.pt', 'new.pt']) t.match(lines, [new RegExp(`last save of .*${name}.* was lost on its way to b`)])
 })
 
+for (const arrives of [true, false]) {
+  t.test(`small files pass a large one, which then ${arrives ? 'arrives' : 'is lost alone'}`, async t => {
+    const { project, node, offered, tick, fetch } = await submit(t)
+    const [a, b] = [await node('a'), await node('b')]
+    const save = async (files: Record<string, string | Uint8Array>) => {
+      await tick()
+      for (const [name, content] of Object.entries(files)) write(a.cwd, name, content)
+      const difference = (await a.working.take())!
+      await a.working.replicate()
+      await b.working.expect(difference)
+      return difference
+    }
+    await b.working.update((await save({ 'state.json': '0' })).id, { priority: 'background' })
+    const before = new Set(offered.keys())
+    const differences = [
+      await save({ 'best.pt': new Uint8Array(9e6), 'state.json': '1' }),
+      await save({ 'state.json': '2', 'new.txt': '2' })
+    ]
+    const { id } = differences[1]!
+    await b.working.placeSmall(id)
+    t.same(textsIn(b.cwd), { 'train.py': 'code', 'best.pt': '', 'state.json': '2', 'new.txt': '2' })
+    t.same(await b.working.changes(), { changed: [], removed: [] })
+
+    if (!arrives) for (const name of offered.keys()) if (!before.has(name)) offered.delete(name)
+    const arrival = b.working.update(id, { priority: 'background' })
+    if (arrives) return t.same(await arrival.then(() => textsIn(b.cwd)), textsIn(a.cwd))
+    await t.rejects(arrival)
+    const announced = differences.flatMap(({ changed }) => changed)
+    const lost = await b.working.salvage(announced, ['project/last.pt', 'project/train.log'])
+    await b.working.save()
+    await b.working.noteLost(lost, {})
+    t.same(b.working.stillLost(), ['project/best.pt', 'project/last.pt'])
+    write(b.cwd, 'last.pt', 'again')
+    await b.working.save()
+    t.same(b.working.stillLost(), ['project/best.pt'])
+    await fetch()
+    t.same(textsIn(project), { 'train.py': 'code', 'state.json': '2', 'new.txt': '2', 'last.pt': 'again' })
+  })
+}
+
 t.test("a trainer on the main trainer's node does not bring back what the script has removed meanwhile", async t => {
   const { node, lines } = await submit(t)
   const [main, other] = [await node('a'), await node('a')]

@@ -1,4 +1,4 @@
-import { cpSync, mkdirSync, renameSync, rmSync } from 'node:fs'
+import { appendFileSync, cpSync, mkdirSync, renameSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { submit, textsIn, write } from '../job.ts'
@@ -31,5 +31,33 @@ for (const step of [0, 1, 2]) {
     const expected = textsIn(join(job.root, `at-${step}`))
     t.same(textsIn(other.cwd), expected)
     t.same(textsIn(job.project), expected)
+  })
+}
+
+for (const step of [0, 1, 2]) {
+  t.test(`another node on the same disk cuts the logs outside the project back to step ${step}`, async t => {
+    const { root, node } = await submit(t)
+    const [{ working }, other] = [await node('a'), await node('b')]
+    const [out, rows] = [join(root, 'out'), join(root, 'rows')]
+    for (const name of ['own.csv', 'shared.csv', 'rotated.csv']) write(out, name, 'earlier\n')
+    const states = []
+    for (const next of [1, 2, 3]) {
+      states.push(textsIn(out))
+      if (next > 1) await working.noteLogs(next - 1, {})
+      for (const name of ['own.csv', 'shared.csv', 'rotated.csv']) {
+        working.journal.add('extended', join(out, name), 'earlier\n'.length)
+        working.journal.add('unextended', join(out, name), 0)
+        appendFileSync(join(out, name), `${next}\n`)
+      }
+      working.journal.add('contested', join(out, 'shared.csv'))
+      await working.noteLogs(undefined, {})
+    }
+    if (step > 0) write(out, 'rotated.csv', 'a longer log that has begun anew\n')
+    const present = textsIn(out)
+    await working.replicate()
+    await other.working.update()
+    t.match(await other.working.cutLogs(step, rows), { kept: [join(out, 'shared.csv')] })
+    t.same(textsIn(out), { ...present, 'own.csv': states[step]!['own.csv'], ...(step === 0 && { 'rotated.csv': 'earlier\n' }) })
+    t.equal(states[step]!['own.csv']! + textsIn(rows)['own.csv'], present['own.csv'])
   })
 }

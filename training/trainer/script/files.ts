@@ -8,7 +8,7 @@
  * | `check`, `checkFailure` | The script reaches `job.epochs()`, or fails before that. | It decides whether the script must start again. |
  * | `publish` | The job's first main trainer reaches `job.steps()`. | It takes a snapshot, and publishes its start-up (start-up.ts). |
  * | `follow` | Any other trainer reaches `job.steps()`. | It applies that snapshot. |
- * | `lead` | The trainer becomes the main one. | It names what the previous one had not saved, and begins to take snapshots. |
+ * | `lead` | The trainer becomes the main one. | It keeps or names what the previous one had not saved, and begins to take snapshots. |
  * | `yield` | The trainer stops being the main one in an asynchronous job. | It takes a last snapshot. |
  * | `outside` | The script has written outside its project. | The main trainer claims the place (outside-owner.ts). |
  *
@@ -28,8 +28,9 @@ import { dirname, isAbsolute, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { CrashedError, InvalidParametersError, NotFoundError, orTimeout } from '../../../common/index.ts'
-import { type Difference, isLog, REMEMBERED_CHECKPOINTS, type SaveOptions, type WorkingFolder } from '../../../files/index.ts'
+import { type Difference, isLog, REMEMBERED_CHECKPOINTS, type SaveOptions, type Version, type WorkingFolder } from '../../../files/index.ts'
 import { hasUsualMode, listFolder, named, withLocalPaths } from '../../../files/projects/index.ts'
+import { MIN_OBJECT_BYTES } from '../../../files/snapshots/objects.ts'
 import { originalNodeOf, RULES_FEATURE, SHARED_DISK_FINDING } from '../../../jobs/records.ts'
 import { isDiskFull, linkOrCopy, untilThereIsRoom } from '../../../system/disk/index.ts'
 import type { ScriptFolders } from '../../engines/engine.ts'
@@ -61,6 +62,11 @@ const SETTLE_TIMEOUT_MS = 60_000
 const PAUSE_TIMEOUT_MS = 20_000
 /** Every vote waits for a copy of the script's memory maps, so larger ones are only named if the main trainer changes. */
 const MAX_HANDED_OVER_BYTES = 64e6
+
+/** The folder in `job.output_dir` for the rows that a return to a checkpoint removes from logs outside the project. */
+const REPEATED_ROWS = 'repeated-rows'
+/** python/gradmesh_engine/script/trainers/files.py reports this among the unsaved paths. */
+const OF_PROGRAMS = 'the files of the programs that the script starts'
 
 /** The answer to `start`. */
 interface Start {
@@ -103,6 +109,8 @@ export class ScriptFiles implements ScriptFolders {
   /** The copies that nobody waits for, and the newest snapshot that they are to bring. */
   readonly #background = pLimit(1)
   #expected = ''
+  /** The copies of small files, which do not wait for those. */
+  readonly #smallCopies = pLimit(1)
   /** The latest announcements of any trainer. */
   #announced: SnapshotMessage[] = []
   /** The newest snapshot that another trainer has announced, with or without its contents. */
@@ -261,6 +269,7 @@ export class ScriptFiles implements ScriptFolders {
   noteCheckpoint(step: number): void {
     this.#checkpoints = [...this.#checkpoints.filter(other => other < step), step].slice(-REMEMBERED_CHECKPOINTS)
     if (this.#counts && this.#status !== undefined) this.#tell({ ...this.#status, checkpoints: this.#checkpoints })
+    this.#noteLogs(step)
   }
 
   async copied(): Promise<void> {
@@ -291,7 +300,7 @@ export class ScriptFiles implements ScriptFolders {
     const { id } = this.#working.snapshot
     if (id >= this.#heardOf) return unsaved.length === 0 ? undefined : { paths: unsaved, canReturn: true }
     const missing = this.#announced.flatMap(message => (message.id > id ? message.contents! : []))
-    const paths = missing.flatMap(({ changed }) => changed.flatMap(({ path, type }) => (type === 'folder' ? [] : shortPath(path))))
+    const paths = this.#missing.flatMap(({ path, type }) => (type === 'folder' ? [] : shortPath(path)))
     const [newest] = await this.#init.node.checkpoints()
     // A snapshot from within a step has no step of its own.
     const { checkpoint = status.savedStep - 1, step = checkpoint + 1 } = missing[0] ?? {}
@@ -371,8 +380,19 @@ export class ScriptFiles implements ScriptFolders {
     return changed.some(({ entry }) => entry.type === 'file' && entry.modified < before && !isLog(entry.path))
   }
 
-  /** If the disk is full, it leaves the end of the script to another machine, or waits for room if that would lose a file. */
   async finish(): Promise<string[]> {
+    const names = await this.#saveEnd()
+    const lost = this.#working.stillLost().map(shortPath)
+    if (lost.length === 0) return names
+    await this.keep(names)
+    throw new InvalidParametersError(
+      `a main trainer was lost with its last save of ${named(lost, MAX_NAMED)}, which an asynchronous job cannot repeat; ` +
+        "the job's model and its other files are saved"
+    )
+  }
+
+  /** If the disk is full, it leaves the end of the script to another machine, or waits for room if that would lose a file. */
+  async #saveEnd(): Promise<string[]> {
     const { folder, node, log, hasSuccessor } = this.#init
     const problem = `the script's files in ${this.cwd} on ${node.peer} cannot be saved`
     const fail = (cause: Error): never => {
@@ -458,7 +478,9 @@ export class ScriptFiles implements ScriptFolders {
     this.#isFirstOriginal = false
     await this.#working.journal.read()
     // A script does not wait for a file that it has open already.
-    await this.update({ waits: [...this.#working.journal.held.values()].some(Boolean) || Boolean(this.#status?.open.length) })
+    const hasOpenFiles = [...this.#working.journal.held.values()].some(Boolean) || Boolean(this.#status?.open.length)
+    await this.update({ waits: hasOpenFiles || !this.#strategy.synchronous })
+    const lost = this.#strategy.synchronous ? undefined : await this.#salvage()
     const takeover = { step: call.step, status: this.#status, isSynchronous: this.#strategy.synchronous }
     // After a loss, what this script has written itself is newer than the snapshot.
     await this.#folder.follow(call, { linksOnly: !isExact(takeover) || this.#folder.isShared })
@@ -486,8 +508,39 @@ export class ScriptFiles implements ScriptFolders {
     const aliases = this.#working.aliases().map(pair => pair.map(this.#shown))
     if (aliases.length > 0) log('info', [describeAliases(aliases)])
     if (undone.length > 0) await this.#saveUndone(call.step)
+    if (hasReturned) await this.#cutLogs(call.step)
+    if (lost !== undefined) await this.#saveSalvaged(lost, call.step)
     await this.#tellSaved(call.step, undefined, [])
     return undefined
+  }
+
+  /** Keeps what has arrived of an asynchronous job's last saves. Returns the paths of the others, or undefined if all is here. */
+  async #salvage(): Promise<string[] | undefined> {
+    const status = this.#status
+    // A trainer that leaves takes a snapshot which it does not announce.
+    const isLost = status?.trainer !== undefined && !this.#init.peers.channel(status.trainer) && this.#working.snapshot.id <= this.#heardOf
+    const unsaved = isLost ? status.unsaved.filter(path => path !== OF_PROGRAMS && !isAbsolute(path)) : []
+    const paths = unsaved.map(path => (path.startsWith('output/') && !existsSync(join(this.cwd, 'output')) ? path : `project/${path}`))
+    if (this.#missing.length + paths.length === 0) return undefined
+    await this.#smallCopies(() => {})
+    return await this.#working.salvage(this.#missing, paths)
+  }
+
+  #saveSalvaged(lost: string[], step: number): Promise<void> {
+    return this.#saves(async () => {
+      await this.#take({ step }).catch(this.#warnOfUnsaved)
+      if (this.#mayKeepRecords) await this.#working.noteLost(lost, {})
+      await this.#working.replicate().catch(this.#warnOfUnsaved)
+      // The ids of the lost snapshots may be used again.
+      this.#announced = []
+      this.#expected = this.#heardOf = ''
+      if (this.#working.snapshot.id !== '') await this.#announce(this.#announcement(undefined, step))
+    })
+  }
+
+  /** The nodes of release 0.9.0 cannot read the records below `undo`. */
+  get #mayKeepRecords(): boolean {
+    return this.#init.record.requires?.includes(RULES_FEATURE) === true
   }
 
   /** The other trainers' scripts must not find the files of the steps that they are about to repeat. */
@@ -502,7 +555,28 @@ export class ScriptFiles implements ScriptFolders {
     await this.#working.journal.read()
     if (!this.#counts || this.#status === undefined) return
     this.#tell({ ...this.#status, inodes: inodesOf(this.#working.journal.outside.keys()) })
+    this.#noteLogs()
     await this.#claimOutside()
+  }
+
+  /** Saves the lengths of the logs outside the project. A checkpoint is held until another node has those. */
+  #noteLogs(checkpoint?: number): void {
+    if (!this.#counts || !this.#strategy.synchronous || !this.#mayKeepRecords) return
+    const noted = this.#working.noteLogs(checkpoint, { generation: this.#init.generation()?.record.generation ?? 0 })
+    const announced = noted.then(difference => {
+      if (difference === undefined) return
+      this.#mayBeUncopied = true
+      this.#broadcast(this.#announcement(difference, undefined))
+    }, this.#warnOfUnsaved)
+    void this.#saves(() => announced)
+  }
+
+  async #cutLogs(step: number): Promise<void> {
+    const { log } = this.#init
+    const { cut, kept } = await this.#working.cutLogs(step, join(this.outputDir, REPEATED_ROWS))
+    const [cutNames, keptNames] = [cut, kept].map(files => named(files.map(this.#shown), MAX_NAMED))
+    if (cut.length > 0) log('info', [`the rows of ${cutNames} from after step ${step} have moved to output/${REPEATED_ROWS}`])
+    if (kept.length > 0) log('warn', [`another program appends to ${keptNames} too, so that keeps the rows from after step ${step}`])
   }
 
   /** A trial's files are private, and the nodes of release 0.9.0 would not keep the main trainer. */
@@ -593,11 +667,25 @@ export class ScriptFiles implements ScriptFolders {
     }
     await this.#working.expect({ ...contents, id }).catch(this.#warnOfMissing)
     this.#expected = id
+    this.#passLargeFiles(id, contents.changed)
     const receive = () => this.#working.update(id, { priority: 'background', isReached: other => !isAtStep || other <= this.#expected })
     // A copy is skipped if a later snapshot has come before its turn. The files that do not arrive are named in any case.
     this.#background(() => (id === this.#expected ? receive() : undefined)).catch(error => {
       if (!(error instanceof NotFoundError)) this.#warnOfMissing(error)
     })
+  }
+
+  /** Fetches the small files of a snapshot by themselves, if large ones are on their way. The parts of a split model wait for all. */
+  #passLargeFiles(id: string, changed: readonly Version[]): void {
+    const isLarge = ({ bytes }: Version): boolean => bytes >= MIN_OBJECT_BYTES
+    if (this.#folder.isShared || !this.#missing.some(isLarge) || changed.every(entry => entry.type !== 'file' || isLarge(entry))) return
+    // The copy of the whole snapshot reports a failure.
+    this.#smallCopies(() => (id > this.#working.snapshot.id ? this.#working.placeSmall(id) : undefined)).catch(() => {})
+  }
+
+  /** The versions that other trainers have announced, and that have not arrived. */
+  get #missing(): Version[] {
+    return this.#announced.flatMap(({ id, contents }) => (id > this.#working.snapshot.id ? contents!.changed : []))
   }
 
   async #catchUp(id?: string): Promise<void> {
@@ -628,8 +716,8 @@ export class ScriptFiles implements ScriptFolders {
     if (!this.#counts) return undefined
     await this.#folder.sendReads()
     const generation = this.#init.generation()?.record.generation ?? 0
-    // The nodes of release 0.9.0 cannot read such records, and nothing follows the last snapshot.
-    const mayReturn = this.#strategy.synchronous && this.#init.record.requires?.includes(RULES_FEATURE) && !options.isLast
+    // Nothing follows the last snapshot.
+    const mayReturn = this.#strategy.synchronous && this.#mayKeepRecords && !options.isLast
     const undo = mayReturn ? { checkpoints: this.#checkpoints, ...options.undo } : undefined
     return await this.#working.take({ generation, ...options, undo, step: options.step ?? this.#init.step() })
   }

@@ -73,7 +73,7 @@ class WatchedFiles(ScriptFiles):
         self._is_asynchronous = settings.volatile
         self._made = MadePaths(os.path.realpath(settings.source))
         self._writes = Writes(journal, [settings.source, self.output_dir], settings.script_args, self._made)
-        self._held = HeldFiles(self._writes.journal, self._writes.folders)
+        self._held = HeldFiles(self._writes.journal, lambda path: path.startswith(self._writes.folders))
         self._pace = Pace(self._writes)
         self._unsaved: set[str] = set()
         self._outside_reports = 0
@@ -140,7 +140,7 @@ class WatchedFiles(ScriptFiles):
                 # The logs have got the rows of the run that the job resumes.
                 self._held.move_to_ends()
             self._own_outside(is_first=self._stage == 1 or self._is_owner)
-            self._writes.outside.begin_steps()
+            self._writes.outside.begin_steps(step)
 
     def before_code(self, step: int, is_main: bool, ends_stage: bool) -> None:
         self._left_behind.counts = is_main
@@ -169,7 +169,7 @@ class WatchedFiles(ScriptFiles):
                 self._left_behind.follow(is_main=True)
             self._own_outside()
             self._writes.forget()
-            self._writes.outside.begin_steps()
+            self._writes.outside.begin_steps(step)
             self._outside_reports = 0
             self._unsaved = set()
         if not self._leads:
@@ -189,6 +189,9 @@ class WatchedFiles(ScriptFiles):
         written = self._writes.paths | self._writes.appended
         if written or self._held:
             written |= self._held.flush()
+        if self._leads:
+            self._overlay.flush()
+            self._writes.outside.logs.after_step(step)
         if self._outside_reports < _MAX_OUTSIDE_REPORTS and self._writes.outside.take_news():
             self._outside_reports += 1
             self._call("outside")

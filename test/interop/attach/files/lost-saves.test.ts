@@ -1,6 +1,6 @@
 // The main trainer loses power while its saves are on their way. The job's files are compared with those of plain Python.
 import { hash } from 'node:crypto'
-import { globSync, readFileSync, statSync } from 'node:fs'
+import { existsSync, globSync, readFileSync, statSync } from 'node:fs'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
 import { type Host, Network, networkUnavailable, startMesh } from '../../../hosts/index.ts'
@@ -210,6 +210,100 @@ t.test('a job waits for the trainer that has its files outside the project, and 
   const message = /in \/home\/user\/out, and no other trainer can continue those files/
   t.match(await other.client.job(job), { state: 'failed', message }, (await b.run(`mesh logs ${job}`)).text)
 })
+
+const LOGS_OUTSIDE = `import logging, os, pathlib, torch, gradmesh
+out = pathlib.Path.home() / "out"
+out.mkdir(exist_ok=True)
+log = open(out / "steps.txt", "w")
+print("step", file=log)
+logging.basicConfig(filename=out / "train.log")
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(4):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(12, 4), 4)):
+        for x in step:
+            if os.path.exists(f"/tmp/crash-{job.step}"):
+                os.system(f"sleep 2; rm /tmp/crash-{job.step}")
+                os._exit(1)
+            model(x).mean().backward()
+        optimizer.step()
+        print(job.step, file=log)
+        logging.warning(job.step)
+        with open(out / "results.csv", "a") as file:
+            print(job.step, file=file)
+`
+
+t.test('the logs outside the project have each row once after returns to checkpoints', { ...options }, async t => {
+  const a = new Network(t, { python }).addHost('a')
+  await startMesh([a], ['--python'])
+  a.write({ 'project/train.py': LOGS_OUTSIDE, 'out/results.csv': 'earlier\n' })
+  await a.output([python, 'train.py'], { cwd: 'project', env: { PYTHONPATH } })
+  const expected = filesIn(a, '.')
+  await a.output('rm out/* && echo earlier > out/results.csv && touch /tmp/crash-2 /tmp/crash-8')
+  const text = await a.output('mesh train train.py --trainers 1 --out run', { cwd: 'project' })
+  t.match(text, /after step 0 have moved.*after step 6 have moved/s)
+  t.same(filesIn(a, '.'), expected, text)
+})
+
+const ASYNCHRONOUS = `import os, pathlib, random, sys, time, torch, gradmesh
+out = pathlib.Path("out")
+out.mkdir(exist_ok=True)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(1):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(4000, 4), 4)):
+        for x in step:
+            model(x).mean().backward()
+        optimizer.step()
+        if not os.path.exists("/tmp/hurry"):
+            time.sleep(0.5)
+        if job.is_main and os.path.exists("/tmp/save") and not (out / "best.pt").exists():
+            (out / "best.pt").write_bytes(random.Random(0).randbytes(40_000_000))
+            (out / "first.json").write_text("1")
+        elif job.is_main and os.path.exists("/tmp/save") and not (out / "second.json").exists():
+            (out / "second.json").write_text("2")
+        if not job.is_main and (out / "second.json").exists():
+            pathlib.Path("/tmp/.seen").write_text((out / "first.json").read_text() + (out / "second.json").read_text())
+if sys.argv[1:]:
+    (out / "best.pt").write_bytes(b"final")
+`
+
+for (const savesAgain of [false, true]) {
+  t.test(
+    `an asynchronous job that loses a large save keeps the small ones, and ${savesAgain ? 'replaces' : 'names'} it`,
+    options,
+    async t => {
+      const network = new Network(t, { python })
+      const [a, b] = ['a', 'b'].map(name => network.addHost(name))
+      const [, other] = await startMesh([a, b], ['--python'])
+      a.write({ 'project/train.py': ASYNCHRONOUS })
+      const flags = `--trainers 2 --wait --strategy gossip --log-every 1 --out run ${savesAgain ? '-- again' : ''}`
+      const command = a.start(`mesh train train.py ${flags}`, { cwd: 'project' })
+      const [, job] = await command.waitFor(/job (\w+), results in/)
+      await command.waitFor(/step +\d/)
+      a.limit(4)
+      await a.output('touch /tmp/save')
+      // The large file needs 80 seconds.
+      await until('the small files', () => existsSync(b.path('/tmp/.seen')) && b.read('/tmp/.seen') === '12', 30_000)
+      a.powerOff()
+      await b.output('touch /tmp/hurry')
+
+      await until('the end of the job', async () => (await other.client.job(job)).finished !== undefined, 240_000)
+      const { text } = await b.run(`mesh logs ${job}`)
+      t.match(
+        await other.client.job(job),
+        savesAgain ? { state: 'done' } : { state: 'failed', message: /last save of out\/best\.pt,/ },
+        text
+      )
+      await b.run(`mesh fetch ${job} --out run`)
+      const small = { out: '', 'out/first.json': '1', 'out/second.json': '2' }
+      t.same(Object.fromEntries(filesIn(b, 'run/project-files')), { ...small, ...(savesAgain && { 'out/best.pt': 'final' }) }, text)
+      t.ok(existsSync(b.path('run/model.safetensors')))
+    }
+  )
+}
 
 const READS_SETTINGS = `import os, sys, time, torch, gradmesh
 for line in open(sys.argv[1]) if os.path.exists(sys.argv[1]) else []:
