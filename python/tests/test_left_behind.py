@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -19,6 +20,7 @@ writes = Writes("../../journal", ["."], [])
 writes.install()
 writes.earlier.end_start()
 writes.earlier.left_behind.follow(is_main=True)
+writes.earlier.left_behind.compare_from(1000)
 """
 NEEDS = {
     "sqlite3.connect('out/study.db')": "out/study.db",
@@ -38,17 +40,20 @@ HARMLESS = [
 ]
 
 
-def run(folder, code):
+def run(folder, code, own_copy=None):
     """Returns the script's last error, and the paths that the job will delete in the user's project."""
     folder = folder.resolve()
     project, journal = folder / "work/root/project", folder / "work/journal"
     for made in (project / "out", folder / "model"):
         made.mkdir(parents=True)
-    described = {path: {"bytes": 5} for path in FILES}
+    described = {path: {"bytes": 5, "isWhole": True, "digest": hashlib.sha256(b"right").hexdigest()[:16]} for path in FILES}
     described |= {path: {"entries": len(names), "names": names, "modified": 0} for path, names in FOLDERS.items()}
     paths = {base64.urlsafe_b64encode(hashlib.sha256(path.encode()).digest())[:12].decode(): own for path, own in described.items()}
     (folder / "model/left-behind.json").write_text(json.dumps({"isCompared": False, "paths": paths}))
-    journal.write_text(f"gone 0 {project}/out/gone.txt\0")
+    journal.write_text(f"gone 0 {project}/out/gone.txt\0borrowed 0 {project}/out/study.db\0")
+    if own_copy is not None:
+        (project / "out/study.db").write_text(own_copy)
+        os.utime(project / "out/study.db", (1, 1))
     (project / "train.py").write_text(START + code)
     variables = {"PYTHONPATH": str(Path(gradmesh_engine.__file__).parents[1])}
     ended = subprocess.run([sys.executable, "train.py"], cwd=project, env=variables, capture_output=True, text=True, check=False)
@@ -69,3 +74,18 @@ def test_a_script_whose_result_is_the_same_without_them_goes_on(tmp_path, code):
 def test_a_script_finds_and_removes_an_old_checkpoint(tmp_path):
     code = "for old in glob.glob('out/checkpoint-*'):\n    shutil.rmtree(old)\nassert glob.glob('out/checkpoint-*') == []"
     assert run(tmp_path, code) == ("", {"out/checkpoint-1", "out/checkpoint-1/weights.bin"})
+
+
+READ = "open('out/study.db').close()\n"
+IN_WORKER = f"if os.fork() == 0:\n    try:\n        {READ}    finally:\n        os._exit(0)\nos.wait()\n"
+
+
+@pytest.mark.parametrize("code", [READ, f"{IN_WORKER}writes.earlier.left_behind.stop_if_refused()"], ids=["itself", "in a worker"])
+def test_a_script_that_reads_another_copy_stops(tmp_path, code):
+    assert "uses out/study.db, of which this machine has another copy" in run(tmp_path / "other", code, "wrong")[0]
+    assert run(tmp_path / "same", code, "right")[0] == ""
+
+
+@pytest.mark.parametrize("change", ["open('out/study.db', 'w').close()\nos.utime('out/study.db', (1, 1))", "os.utime('out/study.db')"])
+def test_a_file_that_has_changed_since_the_submission_is_not_compared(tmp_path, change):
+    assert run(tmp_path, f"{change}\n{READ}", "wrong")[0] == ""

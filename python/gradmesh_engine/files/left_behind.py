@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import json
 import linecache
+import mmap
 import os
 import re
 import shlex
@@ -39,6 +40,7 @@ _PATCHES = ("gradmesh_engine.files.", "gradmesh_engine.compat.folders", "gradmes
 _DOWNLOADS = re.compile(r"(^|/)\.?(data|datasets?|caches?|downloads?)(/|$)", re.IGNORECASE)
 # files/projects/status.ts takes the same samples of a file.
 _SAMPLES, _SAMPLE_BYTES = 4, 2**14
+_MAX_PATH_BYTES = 4096
 
 
 class LeftBehind:
@@ -68,6 +70,8 @@ class LeftBehind:
         self._submitted = 0.0
         self._compared: set[str] = set()
         self._different: set[str] = set()
+        # A loader's worker puts a path that differs into this shared memory, because a data set may skip a sample that raises an error.
+        self._refused: mmap.mmap | None = None
 
     def __bool__(self) -> bool:
         return bool(self._described)
@@ -80,11 +84,16 @@ class LeftBehind:
 
     def compare_from(self, submitted: float) -> None:
         """Begins to compare the files that the script reads with the user's, unless they have changed since the job was submitted."""
-        self._submitted = submitted
+        self._submitted, self._refused = submitted, mmap.mmap(-1, _MAX_PATH_BYTES)
+
+    def stop_if_refused(self) -> None:
+        """Repeats the error of `compare`, in whichever fork that has been raised."""
+        if self._refused is not None and self._refused[0]:
+            _stop(os.fsdecode(self._refused[:].partition(b"\0")[0]), "of which this machine has another copy")
 
     def compare(self, given: str) -> None:
         """Gets a file that the script opens to read it. This machine may have another copy at the project's path."""
-        if not (self._submitted and self._stored):
+        if self._refused is None or not self._stored:
             return
         with contextlib.suppress(OSError):
             path = os.path.abspath(given).removeprefix(self._project)
@@ -96,7 +105,8 @@ class LeftBehind:
             elif self._needs is not None:
                 self._different.add(path)
             else:
-                _stop(path, "of which this machine has another copy")
+                self._refused[:] = os.fsencode(path).ljust(_MAX_PATH_BYTES, b"\0")
+                self.stop_if_refused()
 
     def _is_other_copy(self, file: str, wanted: dict[str, Any]) -> bool:
         status, real = os.stat(file), os.path.realpath(file)

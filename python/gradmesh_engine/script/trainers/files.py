@@ -185,6 +185,7 @@ class WatchedFiles(ScriptFiles):
             self._pace.within_step(lambda: self._ask_to_save(SaveFiles(beforeSumOf=step)))
 
     def after_step(self, step: int) -> None:
+        self._left_behind.stop_if_refused()
         led, self._led = self._led, self._leads
         written = self._writes.paths | self._writes.appended
         if written or self._held:
