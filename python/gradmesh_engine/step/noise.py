@@ -56,7 +56,9 @@ class ConstantNoise(DispatchMode):
             self.skips_dropout |= any(arguments.get(key) for key in dropouts)
             self.has_noise |= self.skips_dropout
             return operator(**arguments | dict.fromkeys(dropouts, 0.0))
-        return self._replace(name, operator(*args, **kwargs or {}), arguments)
+        # Drawing a dropout's mask takes a CPU a quarter of a forward pass.
+        is_overwritten = is_in_place and args[0].ndim > 0 and name in _CONSTANTS
+        return self._replace(name, args[0] if is_overwritten else operator(*args, **kwargs or {}), arguments)
 
     def _replace(self, name: str, result: Any, arguments: dict[str, Any]) -> Any:
         if name == "native_dropout":

@@ -4,6 +4,7 @@ import contextlib
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import NoReturn
 
 import torch
 
@@ -145,7 +146,15 @@ class Trial:
             return None
         if sample.graph.runs_user_code:
             return None
-        signatures, verdict = self._signatures, self._try(layout, sizes, scale=None)
+        signatures = self._signatures
+        try:
+            with torch.autograd.graph.saved_tensors_hooks(lambda _: None, _refuse_unpacking):
+                verdict = self._try(layout, sizes, scale=None)
+        except Exception as error:
+            # A forward pass that takes gradients needs its activations.
+            if is_out_of_memory(error):
+                raise
+            return None
         verdict.graph.accumulates_twice = sample.graph.accumulates_twice
         return verdict if (signatures, sample.joins, sample.graph) == (self._signatures, verdict.joins, verdict.graph) else None
 
@@ -268,6 +277,10 @@ def probe(subject: Subject, arguments: Arguments, inputs: Sequence[torch.Tensor]
     with ConstantNoise():
         part = subject.compute(arguments, inputs, rows)
     return _with_folded_outputs(part)
+
+
+def _refuse_unpacking(_packed: None) -> NoReturn:
+    raise RuntimeError("this pass has not kept its activations")
 
 
 def _with_folded_outputs(part: Part) -> Part:

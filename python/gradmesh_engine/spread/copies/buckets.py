@@ -14,6 +14,7 @@ from .encoding import Message
 
 # A prime, so that swapping two rows of a matrix changes the sums.
 _COLUMNS = 509
+_MANY_ROWS, _STREAMS = 128, 16
 
 
 @dataclass
@@ -49,4 +50,8 @@ def checksum_of(piece: torch.Tensor) -> torch.Tensor:
     if rows < 3:
         return flat.clone()
     words = (flat if flat.storage_offset() % 8 == 0 else flat.clone())[:end].view(torch.int64)
+    if words.is_cpu and rows >= _MANY_ROWS:
+        # PyTorch would stride through all rows at once, for which a CPU reads its memory at half the speed.
+        bulk = len(words) // (_STREAMS * _COLUMNS) * _STREAMS * _COLUMNS
+        words = torch.cat([words[:bulk].view(_STREAMS, -1).sum(0), words[bulk:]])
     return torch.cat([words.view(-1, _COLUMNS).sum(0).view(torch.uint8), flat[end:]])
