@@ -155,12 +155,15 @@ function becomePython(context: Context, args: string[], flags: PythonFlags): voi
     trainers: flags.trainers,
     localBatchNorm: flags.localBatchNorm === true,
     pythonPath,
+    hasOwnTunables: context.env['GLIBC_TUNABLES'] !== undefined,
     hasLauncher: descriptor === undefined && (isRelaunched() || process.execve === undefined),
     // Node.js has reset what nohup has set.
     ignoresHangups: descriptor === undefined && ![0, 1, 2].some(fd => isatty(fd))
   }
   const variables = {
     PYTHONPATH: [join(engine, 'startup'), pythonPath].filter(Boolean).join(delimiter),
+    // With huge pages, as the trainers have them, a step on a CPU takes far fewer page faults.
+    GLIBC_TUNABLES: context.env['GLIBC_TUNABLES'] ?? 'glibc.malloc.hugetlb=1',
     GRADMESH_SPREAD: JSON.stringify(settings)
   }
   const added = flags.trainers === 1 ? {} : variables

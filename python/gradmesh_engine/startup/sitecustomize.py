@@ -53,6 +53,8 @@ def restore_terminal_process(settings: "dict[str, object]") -> None:
     os.environ.pop("PYTHONPATH")
     if "pythonPath" in settings:
         os.environ["PYTHONPATH"] = str(settings["pythonPath"])
+    if not settings["hasOwnTunables"]:
+        del os.environ["GLIBC_TUNABLES"]
     signal = importlib.import_module("signal")
     if settings["hasLauncher"]:
         # An older Node.js stays as the parent. The user knows only its process id, so killing that must kill the script.

@@ -28,10 +28,10 @@ def spare_bytes(device: torch.device) -> int:
 
 
 @functools.cache
-def keep_freed_memory() -> None:
+def keep_freed_memory(device: torch.device) -> None:
     """Saves the page faults of each step's activations, for which the trainers would wait. The process must have room to double."""
     is_tuned = os.environ.keys() & {"MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "GLIBC_TUNABLES"}
-    has_room = spare_bytes(torch.device("cpu")) > 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    has_room = device.type == "cpu" and spare_bytes(device) > 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     if has_room and not is_tuned and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
         mallopt(*_TRIM_THRESHOLD)
         mallopt(*_MMAP_THRESHOLD)

@@ -126,6 +126,7 @@ class Site:
             # The next call finds the same obstacle, and reports it.
             with contextlib.suppress(Doubt, Exception):
                 attempt = _Attempt(*self._look_at(outer, args, kwargs), Precedent())
+                keep_freed_memory(attempt.subject.device)
                 # The call may have added its results to its arguments, which the next call will not have.
                 if not any(map(_NODE_OF, attempt.arguments.tensors)):
                     self._carry_out(attempt, is_over=True)
@@ -245,8 +246,7 @@ class Site:
             finished=host.finish,
         )
         host.release_finished()
-        if attempt.subject.device.type == "cpu":
-            keep_freed_memory()
+        keep_freed_memory(attempt.subject.device)
         trim = self._trim_for(attempt, [own_rows, *rows.values()])
         if trim is None:
             deferred = finding.deferral.take()
