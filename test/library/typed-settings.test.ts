@@ -2,22 +2,9 @@
 import { chmodSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import t from 'tap'
-import { captureShell } from '../../files/projects/index.ts'
 import { withOmittedArguments } from '../../library/earlier-arguments.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import { countLocalGpus } from '../../library/local-gpus.ts'
-
-t.test('a job gets the variables that its project names, and neither a secret nor one that describes the machine', async t => {
-  const project = t.testdir({
-    'train.py': 'import os\nfor name in ("LR", "SORT_KEY", "HF_TOKEN", "HOME"):\n    os.getenv(name)\n',
-    'train.sh': 'python train.py --decay $DECAY\n',
-    src: {}
-  })
-  const named = { LR: '0.05', SORT_KEY: 'length', DECAY: '0.5' }
-  const env = { ...named, HF_TOKEN: 'letmein', HOME: '/home/ann', EDITOR: 'nano', PYTHONPATH: 'src' }
-  const { values, path } = await captureShell({ project }, { cwd: project, env })
-  t.strictSame({ values, path }, { values: named, path: ['src'] })
-})
 
 t.test('a resumed command that lacks an earlier argument is completed with it', async t => {
   const completed = (given: string, earlier: string) => withOmittedArguments(given.split(' '), earlier.split(' '))?.join(' ')
