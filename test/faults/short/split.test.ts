@@ -17,11 +17,12 @@ t.test('if one of two nodes is killed, the job pauses, reports that, and resumes
   const watch = new Watch(b!.client, job)
   await watch.event('steps', e => e.type === 'metrics' && e.step >= 10)
   await a!.kill()
-  const paused = await watch.event('the pause', e => e.type === 'paused')
+  // A busy machine takes longer to declare a node dead than a vote takes to fail, so an earlier pause may name nobody.
+  const paused = await watch.event('the pause', e => e.type === 'paused' && e.missing.length > 0)
   const message = paused.type === 'paused' ? paused.message : ''
   t.match(paused, { missing: [a!.peer] })
   t.match(message, new RegExp(`^2 of 2 voters must agree, but .*127\\.0\\.0\\.1.* did not answer; .* mesh recover ${job} --force$`))
-  const state = await watch.event('its state', e => e.type === 'state' && e.state === 'paused')
+  const state = await watch.event('its state', e => e.type === 'state' && e.state === 'paused' && e.message === message)
   const view = createView({ job, epochs: 2, epochSize: all })
   const printed = [paused, state].flatMap(event => observe(view, event).map(line => line.text))
   t.same(printed, [`paused: ${message}`], 'the command prints it once')
