@@ -64,7 +64,8 @@ print(Visits.at('again').add())`)
 
   for (const file of ['test_functions.py', 'test_classes.py']) {
     await t.test(file, async t => {
-      const { code, text } = await a.run(`python -m pytest -q --tb=short --durations=4 -p no:cacheprovider ${file}`, {
+      const showingHangs = '-o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true'
+      const { code, text } = await a.run(`python -m pytest -q --tb=short --durations=4 -p no:cacheprovider ${showingHangs} ${file}`, {
         cwd: 'project',
         env
       })
