@@ -75,9 +75,9 @@ export class Network {
     return this.#cut.has(key(from, to))
   }
 
-  /** Whether neither direction between two nodes is cut or clogged. */
-  connects(a: string, b: string): boolean {
-    return [key(a, b), key(b, a)].every(link => !this.#cut.has(link) && this.#links.get(link)?.held === undefined)
+  /** Whether the link from `from` to `to` is neither cut nor clogged. */
+  delivers(from: string, to: string): boolean {
+    return !this.#cut.has(key(from, to)) && this.#links.get(key(from, to))?.held === undefined
   }
 
   /** Drops all messages from `from` to `to` from now on. */

@@ -2,8 +2,11 @@
 import t from 'tap'
 import { coordinatorStep } from '../../jobs/coordinator/core.ts'
 import { composeGroup } from '../../jobs/coordinator/group.ts'
+import { World } from '../../mesh/simulation/index.ts'
 import { StepsOnce } from './checkers/steps-once.ts'
+import { TrainingProgress } from './checkers/training-progress.ts'
 import { caught, passes } from './claims.ts'
+import { trainingProgram } from './programs/training.ts'
 import { oneDiesAtReunion, oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './scenarios/branches.ts'
 import { nodesJoin, partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
 import * as broken from './variants.ts'
@@ -13,6 +16,24 @@ const ALL_PARTS = 'a step is applied by all parts or by none'
 const PROGRESS = 'a job goes on once its voters are whole'
 
 t.test('trainers join a job and are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 50))
+
+t.test('no progress is expected of a coordinator that hears one node and is heard only by another', async t => {
+  const world = new World({ seed: 'one-way' })
+  const core = ['n0', 'n2']
+  for (const name of [...core, 'n1']) {
+    world.add(name, trainingProgram([...core, 'n1'], 2))
+    world.start(name)
+  }
+  const checker = new TrainingProgress(1)
+  checker.observe({ time: 0, node: 'n0', kind: 'generation', details: { generation: 1, voters: core, members: [] } })
+  for (const node of core) checker.observe({ time: 0, node, kind: 'coordinator', details: { on: 'n1' } })
+  t.ok(checker.waits(world, core), 'all links work')
+  world.network.cut('n0', 'n1')
+  world.network.cut('n1', 'n2')
+  t.notOk(checker.waits(world, core), 'the others vouch for it')
+  world.network.cut('n2', 'n1')
+  t.ok(checker.waits(world, core), 'it answers nobody, so it is replaced')
+})
 
 t.test('nodes join between two steps, unless the trainers cannot pause', async t => {
   passes(t, nodesJoin(), 8)

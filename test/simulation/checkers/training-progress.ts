@@ -43,9 +43,11 @@ export class TrainingProgress implements Checker {
   }
 }
 
-/** Whether a running node is cut off from a node of the core, but still connected to another running node. */
-function isPartlyConnected(world: World, name: string, core: readonly string[]): boolean {
-  const running = [...world.nodes.values()].filter(node => node.up && node.frozen === 0).map(node => node.name)
-  const connected = running.filter(other => other !== name && world.network.connects(name, other))
-  return running.includes(name) && connected.length > 0 && core.some(node => node !== name && !connected.includes(node))
+/** Whether a running node is cut off from a node of the core, but still hears a running node and is heard by one, which may be another. */
+function isPartlyConnected({ nodes, network }: World, name: string, core: readonly string[]): boolean {
+  const running = [...nodes.values()].filter(node => node.up && node.frozen === 0).map(node => node.name)
+  const heard = running.filter(other => other !== name && network.delivers(other, name))
+  const reached = running.filter(other => other !== name && network.delivers(name, other))
+  const isCutOff = core.some(node => node !== name && !(heard.includes(node) && reached.includes(node)))
+  return running.includes(name) && heard.length > 0 && reached.length > 0 && isCutOff
 }
