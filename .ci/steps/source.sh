@@ -39,8 +39,10 @@ step_side_sample() { run_suite test:side --shard $((code_seed % 6 + 1))/6; }
 
 step_side_features() { run_suite test:side; }
 
-prepare_simulation() { npm run simulate -- --seeds 3000 --from "$code_seed"; }
+prepare_simulation() { npm run simulate -- --seeds 1000 --from "$code_seed"; }
 step_simulation() { :; }
+
+step_long_simulation() { npm run simulate -- --seeds 5000 --from $((code_seed + 1000)); }
 
 step_exhaustive() { npm run test:exhaustive; }
 
