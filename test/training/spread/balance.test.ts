@@ -12,8 +12,11 @@ interface Device {
 
 const ROWS = 64
 
-/** @param overhead - the seconds that a divided call costs beyond what its parts report */
-function simulate(own: number, trainers: Record<string, Device>, { calls = 60, overhead = 0, loading = 0, start = 0 } = {}) {
+/**
+ * @param overhead - the seconds that a divided call costs beyond what its parts report
+ * @param early - the seconds by which the first two calls are slower
+ */
+function simulate(own: number, trainers: Record<string, Device>, { calls = 60, overhead = 0, loading = 0, start = 0, early = 0 } = {}) {
   const balance = new Balance(false)
   const lines: string[] = []
   const times: number[] = []
@@ -39,7 +42,8 @@ function simulate(own: number, trainers: Record<string, Device>, { calls = 60, o
     })
     const isDivided = parts.length > 1
     if (isDivided) report({ type: 'pass', site: 0, direction: 'forward', parts })
-    times.push(loading + (isDivided ? overhead + Math.max(...parts.map(part => part.seconds + part.extraSeconds)) : own))
+    const whole = own + (call < 2 ? early : 0)
+    times.push(loading + (isDivided ? overhead + Math.max(...parts.map(part => part.seconds + part.extraSeconds)) : whole))
     report({
       type: 'calls',
       site: 0,
@@ -152,6 +156,14 @@ t.test('calls that cannot pay cost little', async t => {
   const hidden = simulate(1, { a: { batch: 1 } }, { calls: 1000, overhead: 1 })
   t.match(hidden.lines.at(-1), /stays whole: .* 1\.5 s divided, and 1 s alone/)
   t.ok(hidden.total < 1000 / 0.95, `${hidden.total} s`)
+})
+
+t.test('the first calls do not decide a close case', async t => {
+  const slower = simulate(1, { a: { batch: 1 } }, { overhead: 0.8, early: 2, calls: 300 })
+  t.match(slower, { last: 1, lines: { 1: /stays whole: .* 1\.3 s divided, and 1 s alone/ } })
+  const faster = simulate(1, { a: { batch: 1 } }, { overhead: 0.25, early: -0.5 })
+  t.match(faster, { last: 0.75, lines: { length: 1 }, verdict: /750 ms instead of 1 s/ })
+  t.ok(simulate(1, { a: { batch: 1 } }, { overhead: 0.1, calls: 1000 }).total < 1.01 * 600, 'the second look costs little')
 })
 
 t.test('with --trainers, no call has run alone, so the verdict claims no gain', async t => {

@@ -2,12 +2,13 @@
  * Decides from a script's timings which of its calls are worth dividing, and how.
  *
  * The shares follow a model of each device's cost. Whether dividing pays is measured instead: the time from one call to the next, which
- * includes all that the model leaves out, must be shorter than it was while the calls were whole.
+ * includes all that the model leaves out, must be shorter than it was while the calls were whole. Those first calls are few and
+ * often slow, so whole calls are timed once more unless the gain is beyond doubt.
  */
 import type { Division as Figures } from '../../../jobs/types.ts'
 import { type Advice, type Report, SCRIPT } from './messages.ts'
 import { balancedShares, type Cost, type Costs, type Division, secondsOf, totalOf } from './shares-core.ts'
-import { describeRun, figuresOf, type History, median, seconds, type Times, timesWith } from './verdict-core.ts'
+import { describeRun, figuresOf, type History, median, seconds, type Times, timeAloneOf, timesWith } from './verdict-core.ts'
 
 /** A shorter forward pass cannot pay for its checks and messages. */
 const MIN_FORWARD_SECONDS = 0.004
@@ -18,6 +19,9 @@ const MAX_PREDICTED_SHARE = 0.95
 /** The first divided calls bring the weights and fill caches. The decision needs this many after them, and whole steps of accumulation. */
 const WARM_CALLS = 2
 const JUDGED_CALLS = 6
+/** A smaller gain may be due to slow first calls. It is checked as soon as that costs at most this share of the divided calls' time. */
+const CERTAIN_GAIN = 2
+const MAX_RETIMING_SHARE = 0.01
 const KEPT_SAMPLES = 16
 const KEPT_PASSES = 5
 /** A transfer below this size says nothing about a link's speed. */
@@ -153,6 +157,7 @@ export class Balance {
       isRefused: false,
       normalizes: false,
       isTrimmed: false,
+      isRetimed: false,
       ...counts,
       ...samples,
       step: { isDivided: false, calls: 0, seconds: 0 },
@@ -197,7 +202,7 @@ export class Balance {
     step.calls += calls
     step.seconds += seconds
     // The first calls need a time to compare with before their step has ended.
-    if (step.calls < perStep && (isDivided || site.whole.length > 0)) return
+    if (step.calls < perStep && (isDivided || site.isRetimed || site.whole.length > 0)) return
     keep(isDivided ? site.judged : site.whole, step.seconds / step.calls, KEPT_SAMPLES)
     if (isDivided) {
       const times = timesWith(key => (this.#times[key] - site.before[key]) / step.calls)
@@ -241,7 +246,8 @@ export class Balance {
     if (this.#isForced) return []
     const advice: Advice[] = []
     const isWanted = isHeavy(site) && site.calls >= site.retryAt
-    const shares = isWanted && site.transfers.size > 0 && site.whole.length > 0 ? this.#sharesOf(site, advice) : undefined
+    const isTimed = site.isRetimed ? areEnough(site, site.whole) : site.whole.length > 0
+    const shares = isWanted && site.transfers.size > 0 && isTimed ? this.#sharesOf(site, advice) : undefined
     const plan: Advice = { type: 'plan', site: site.key, isWanted: isWanted && site.calls >= site.retryAt, ...(shares && { shares }) }
     if (JSON.stringify(plan) === site.plan) return advice
     site.plan = JSON.stringify(plan)
@@ -258,7 +264,12 @@ export class Balance {
       site.division = undefined
       restartJudging(site)
     }
-    if (site.judged.length >= Math.max(2, JUDGED_CALLS / site.callsPerStep) && typical(site.judged) >= typical(site.whole))
+    const isJudged = areEnough(site, site.judged)
+    if (isJudged && isRetimingDue(site)) {
+      Object.assign(site, { isRetimed: true, whole: [], warmCalls: 0 })
+      return undefined
+    }
+    if (isJudged && typical(site.judged) >= typical(site.whole))
       return decline(`from one call to the next took ${seconds(typical(site.judged))} divided, and ${seconds(typical(site.whole))} alone`)
     const passes = new Map([...site.transfers.keys()].map(trainer => [trainer, trainerCosts(site, trainer)]))
     const balanced = balancedShares(ownCosts(site), passes, Math.min(0.5 / (passes.size + 1), 1 / (site.rows || 32)))
@@ -295,6 +306,20 @@ function tell(site: Pick<Site, 'told'>, topic: string, text: string): Advice[] {
   if (site.told.has(topic)) return []
   site.told.add(topic)
   return [{ type: 'say', text }]
+}
+
+function judgedCalls(site: Site): number {
+  return Math.max(2 * site.callsPerStep, JUDGED_CALLS)
+}
+
+function areEnough(site: Site, steps: readonly number[]): boolean {
+  return steps.length * site.callsPerStep >= judgedCalls(site)
+}
+
+function isRetimingDue(site: Site): boolean {
+  if (site.isRetimed) return false
+  const gain = timeAloneOf(site) / typical(site.judged)
+  return gain < CERTAIN_GAIN && judgedCalls(site) * (gain - 1) <= MAX_RETIMING_SHARE * site.dividedCalls
 }
 
 function restartJudging(site: Site): void {

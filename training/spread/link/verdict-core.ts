@@ -42,6 +42,8 @@ export interface History {
   /** The times of its recent whole forward passes, and the mean times from one whole call to the next in the recent steps. */
   forward: number[]
   whole: number[]
+  /** Whether those steps were timed after the divided ones. The first steps share their machine with the trainers' start and the trial. */
+  isRetimed: boolean
 }
 
 export const median = (values: readonly number[]): number => values.toSorted((a, b) => a - b)[(values.length - 1) >> 1] ?? 0
@@ -73,9 +75,13 @@ function typicalStep(sites: readonly History[]): { main: History; step: Step; ow
 
 /** Returns the time of a step on one device. */
 function timeAlone({ main, step, outside }: NonNullable<ReturnType<typeof typicalStep>>): number {
+  if (main.isRetimed && main.whole.length > 0) return median(main.whole)
   // The whole calls are the first few, and may be slow for that reason. The parts' own times set a limit.
   return Math.min(...main.whole, main.isTrimmed && main.whole.length > 0 ? Number.POSITIVE_INFINITY : step.computed + outside)
 }
+
+/** Returns that time for a site whose divided steps have been timed. */
+export const timeAloneOf = (site: History): number => timeAlone(typicalStep([site])!)
 
 /** @param elapsed - the script's time so far, if some calls have run alone for comparison */
 export function figuresOf(sites: readonly History[], elapsed: number | undefined): Omit<Division, 'devices'> {
