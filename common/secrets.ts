@@ -3,7 +3,7 @@
 export const MASK = '***'
 
 const SECRET_NAME =
-  /(TOKEN|SECRETS?|PASSWORD|PASSWD|PASSPHRASE|CREDENTIALS?|APIKEY|WEBHOOK|_PWD?|(^|_)(KEY|PASS|PAT|AUTH|AUTHORIZATION|COOKIE|INVITE|JWT))(_|\d*$)/i
+  /(TOKEN|SECRETS?|PASSWORD|PASSWD|PASSPHRASE|CREDENTIALS?|APIKEY|WEBHOOK|_PWD?|(^|_)(KEY|(SSH|SUDO|VNC|S?FTP|SMTP|E?MAIL|PROXY|DB|PG|MYSQL|ADMIN|ROOT|USER)?PASS|PAT|AUTH|AUTHORIZATION|COOKIE|INVITE|JWT))(_|\d*$)/i
 /** A variable such as `TOKEN_FILE` or `SSH_AUTH_SOCK` only says where a secret is. */
 const LOCATION_NAME = /_(FILE|PATH|DIR|SOCK|LOCATION)$/i
 /** A variable such as `SORT_KEY` or `PAD_TOKEN` names a column or a token of a text, unless its value looks random. */
@@ -17,6 +17,8 @@ const TOKEN = new RegExp(`^(${SERVICE_TOKEN.source}|${MESH_TOKEN.source})$`)
 /** A mesh's shared key, and private keys in the formats of PEM, OpenPGP, PuTTY and age. Code that only names a header has no key after it. */
 const PRIVATE_KEY =
   /gradmesh-key-\d+:[\w-]{43}|PRIVATE KEY( BLOCK)?-----(\s|\\[nr]|[\w-]+: [^\n]*\n)+[A-Za-z0-9+/]{40}|^PuTTY-User-Key-File-\d|AGE-SECRET-KEY-1[A-Z0-9]{58}/
+/** An invite in a command or a setting, as in the output of `mesh join`. */
+const INVITE = /invite[\s\\=:"']+gm[12][\w-]{60,}/i
 const URL_PASSWORD = /:\/\/[^\s/:@]*:([^\s/]+)@/g
 /** A value such as `1`, `true` or `50256` is a setting rather than a secret, whatever its name. */
 const SETTING = /^(.{0,3}|\d{1,5}|true|false|none|null|auto)$/is
@@ -41,6 +43,10 @@ export function secretsIn(name: string, value: string): string[] {
 /** Whether a text has the format of a well-known service's token. */
 export function isToken(text: string): boolean {
   return TOKEN.test(text)
+}
+
+export function hasInvite(text: string): boolean {
+  return INVITE.test(text)
 }
 
 export function hasPrivateKey(text: string): boolean {

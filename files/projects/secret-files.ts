@@ -1,7 +1,7 @@
 /** Recognizes the files and folders that hold secrets. They travel neither with a project nor with `--share`. */
 import { existsSync, readFileSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
-import { decodeText, hasPrivateKey, isToken } from '../../common/index.ts'
+import { decodeText, hasInvite, hasPrivateKey, isToken } from '../../common/index.ts'
 import { holdsSecrets } from '../../datasets/storage/shared/index.ts'
 import { ifReachable } from './listing.ts'
 
@@ -11,6 +11,7 @@ const SECRET_NAMES = [
   /^\.(ssh|gnupg|aws|azure|kube|docker|kaggle)$/,
   /^([._]netrc|\.(git-credentials|npmrc|pypirc|pgpass|my\.cnf|s3cfg|boto|vault-token|databrickscfg))$/,
   /^(kaggle\.json|rclone\.conf|application_default_credentials\.json|.+\.(p12|pfx|jks|keytab))$/,
+  /^(\.?secrets\.(toml|ya?ml|json)|client_secrets?(_.+)?\.json)$/,
   // A repository has the history, and its settings may have a token.
   /^\.git$/
 ]
@@ -21,7 +22,7 @@ export function isSecretName(name: string): boolean {
   return SECRET_NAMES.some(pattern => pattern.test(name))
 }
 
-/** Whether a folder holds gradmesh's secrets, or a file is a token or has a private key. */
+/** Whether a folder holds gradmesh's secrets, or a file is a token or has a private key or an invite. */
 export function hasSecretContent(path: string, { type, bytes }: { type: string; bytes: number }): boolean {
   if (type !== 'file') return type === 'folder' && holdsSecrets(path)
   if (isHubToken(path)) return true
@@ -36,7 +37,7 @@ export function mayHaveKey(path: string, bytes: number): boolean {
 
 export function isSecretText(content: Uint8Array): boolean {
   const text = decodeText(content)
-  return isToken(text.trim()) || hasPrivateKey(text)
+  return isToken(text.trim()) || hasPrivateKey(text) || hasInvite(text)
 }
 
 /** Hugging Face keeps its tokens next to its cache. */

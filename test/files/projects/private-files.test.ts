@@ -55,12 +55,15 @@ t.test('keys and tokens travel neither with a project nor with --share, whatever
     'project-1234.json': JSON.stringify({ type: 'service_account', private_key: pem }),
     'hub.txt': `hf_${'x'.repeat(34)}\n`,
     '.git-credentials': 'https://ann:word@git.test\n',
-    '.pypirc': ''
+    '.pypirc': '',
+    'secrets.toml': 'password = "word"',
+    'nohup.out': `trains on cpu\njoin from elsewhere, within 24 hours: mesh join --invite gm2${'x'.repeat(150)}\n`
   }
   const others = {
     'public.pem': String(publicKey.export({ type: 'spki', format: 'pem' })),
     'README.md': 'The file begins with -----BEGIN PRIVATE KEY----- or gradmesh-key-1:',
     'name.txt': 'hf_model_name_of_this_run',
+    'join.sh': 'mesh join --invite gm2...',
     'answers.key': 'a b c'
   }
   const folder = join(t.testdir({ project: { ...secrets, ...others } }), 'project')

@@ -21,6 +21,7 @@ t.test('a member of a mesh gives a job what describes its machine, and a secret 
     HF_HOME: '/scratch/hf',
     HF_TOKEN_PATH: '/run/token',
     WANDB_MODE: 'offline',
+    CACHE_BYPASS: 'always',
     TOKENIZERS_PARALLELISM: 'false',
     MLFLOW_TRACKING_URI: 'http://tracker.test:5000',
     PYTORCH_CUDA_ALLOC_CONF: 'expandable_segments:True',
@@ -31,6 +32,7 @@ t.test('a member of a mesh gives a job what describes its machine, and a secret 
   const secrets = {
     WANDB_API_KEY: '0123456789abcdef'.repeat(2),
     MYSQL_PWD: 'letmein',
+    SSHPASS: 'letmein',
     SLURM_JWT: 'letmein',
     NOTIFY: 'https://chat.test/services/T01/B02/x7Yq',
     SENTRY_DSN: 'https://0123abcd@errors.test/1',
