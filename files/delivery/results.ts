@@ -10,6 +10,8 @@ import type { JobFile } from '../job-files.ts'
 import { withFolderTimes } from '../merge/folder-times.ts'
 import { HardLinks, keptModeOf, makeFoldersLike } from '../projects/attributes.ts'
 import { type Entry, entryOf, isSameVersion, named, OUTSIDE_FILES, outline, PROJECT_FILES } from '../projects/index.ts'
+import { ifReachable } from '../projects/listing.ts'
+import { startsWith } from '../snapshots/compare.ts'
 import { isObject, snapshotChain } from '../snapshots/names.ts'
 import { setObjectAttributes } from '../snapshots/objects.ts'
 import { LARGE_FILE_BYTES, makeFolders, placeFile } from '../snapshots/place.ts'
@@ -164,7 +166,8 @@ export class ScriptResults {
       if (temporary !== undefined)
         note?.(`what the script has left in its temporary folder is in ${join(this.#out, OUTSIDE_FILES, TEMPORARY_FOLDER)}`)
       const isTrial = status.spec?.privateFolder
-      if (outside.length > 0) warn?.(describeOutside(outside, namedPlaces(status), join(this.#out, OUTSIDE_FILES), isTrial))
+      const absent = isTrial ? outside : await notInPlace(outside, snapshot)
+      if (absent.length > 0) warn?.(describeOutside(absent, namedPlaces(status), join(this.#out, OUTSIDE_FILES), isTrial))
       for (const problem of problems) warn?.(`${problem}; see ${join(this.#out, PROJECT_FILES)}`)
       for (const line of this.#describeLost(snapshot)) warn?.(line)
       const written = [...snapshot.below('project')].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
@@ -397,4 +400,18 @@ export function describeProjectFiles({ written, delivered }: ProjectFiles, out: 
   const copy = `${out.replace(/\/$/, '')}/${PROJECT_FILES}`
   if (delivered.length > 0) return [`the script wrote ${outline(delivered)} in the project`]
   return written.length > 0 ? [`the script wrote ${outline(written)}; see ${copy}`] : []
+}
+
+/** Returns those results outside the project that this machine lacks. A shared disk has each, or what a later rank has added to it. */
+async function notInPlace(paths: readonly string[], snapshot: Snapshot): Promise<string[]> {
+  const absent: string[] = []
+  for (const path of paths) {
+    const stored = snapshot.files.get(`outside/${path}`)!
+    const [file, { type, bytes, modified }] = [`/${path}`, stored.entry]
+    const local = ifReachable(() => entryOf(file))
+    const mayHaveGrown = type === 'file' && local?.type === 'file' && local.bytes > bytes && local.modified >= modified
+    // The content of a large file may be lost.
+    if (!isSameVersion(local, stored.entry) && !(mayHaveGrown && (await startsWith(file, stored).catch(() => false)))) absent.push(path)
+  }
+  return absent
 }

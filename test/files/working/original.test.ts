@@ -384,3 +384,18 @@ t.test('a secret in job.output_dir or in an archive reaches only the user', asyn
   t.equal(readFileSync(join(project, 'runs/job/output/named/code/.env'), 'utf8'), 'LR=1')
   t.same(textsIn(join(project, 'runs/job/output/key')), { 'code/token.txt': sources.key['code/token.txt'] })
 })
+
+t.test('results outside the project get a warning only if the disk of the user lacks them', async t => {
+  const { root, node, fetch, lines, tick } = await submit(t)
+  const [away, shared] = [await node('b'), join(realpathSync(root), 'shared')]
+  away.working.journal.add('named', shared, Date.now())
+  for (const name of ['model.txt', 'rows.csv']) write(shared, name, 'rank 1\n')
+  await away.working.save({ isSettled: true })
+  await tick()
+  appendFileSync(join(shared, 'rows.csv'), 'rank 0\n')
+  await fetch()
+  t.same(lines, [])
+  write(shared, 'rows.csv', 'rank 0\nrank 0\n')
+  await fetch()
+  t.match(lines, [/the script has used .*shared on another machine/])
+})
