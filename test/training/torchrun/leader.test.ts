@@ -5,7 +5,7 @@ import type { WorkerNotice } from '../../../jobs/index.ts'
 import { Leader, type LeaderInit } from '../../../training/torchrun/worker/leader.ts'
 
 /** Leads one rank whose script writes one file and succeeds at once. `fault` is called before each call, and may throw. */
-async function lead(folder: string, fault: (method: string) => void) {
+async function lead(folder: string, fault: (method: string) => unknown, log = (_level: string, _line: string) => {}) {
   const entries = [{ path: 'last.pt', type: 'file', bytes: 1, modified: 1 }]
   const answers: Record<string, unknown> = {
     prepare: { port: 1, hosts: ['127.0.0.1'], snapshots: [] },
@@ -26,12 +26,12 @@ async function lead(folder: string, fault: (method: string) => void) {
     nextSnapshotName: () => String(++snapshots),
     call: async (_: unknown, method: string) => {
       if (method === 'start' && ++starts > 2) void leader.end()
-      fault(method)
+      await fault(method)
       return answers[method]
     },
     notify: async (notice: WorkerNotice) => void notices.push(notice),
     onSaved: () => {},
-    log: () => {}
+    log
   } as unknown as LeaderInit)
   await leader.ended
   return { starts, last: notices.at(-1) }
@@ -42,6 +42,14 @@ t.test('a job fails with the cause if the files of a script that has succeeded c
     if (method === 'read') throw new Error('last.pt: permission denied')
   })
   t.match(result, { starts: 1, last: { type: 'failed', message: /cannot be replicated: .*last\.pt: permission denied/ } })
+})
+
+t.test('a long last snapshot says what it is doing', async t => {
+  const shown = Promise.withResolvers<string>()
+  const wait = (method: string) => method === 'saveFiles' && shown.promise
+  const result = await lead(t.testdir(), wait, (_, line) => line.startsWith('collecting') && shown.resolve(line))
+  t.equal(await shown.promise, "collecting the script's files: node 1 of 1")
+  t.match(result, { last: { type: 'finished' } })
 })
 
 t.test('a script does not run again if its last snapshot fails once', async t => {

@@ -23,6 +23,8 @@ const WARN_AFTER_MS = 60_000
 const FULL_DISK_RETRY_MS = 10_000
 /** How often the snapshot of a script that has succeeded, or that waits at a barrier, is tried while every rank answers. */
 const FINAL_SNAPSHOT_ATTEMPTS = 3
+/** How often a snapshot is checked for progress that the user should see. */
+const PROGRESS_INTERVAL_MS = 2000
 
 export interface SupervisorInit {
   /** The ranks that run a process. */
@@ -258,11 +260,28 @@ export class Supervisor {
   /** Takes a snapshot of the working folders, and returns whether that has succeeded. */
   async #saveWorking(isSettled: boolean, options?: { isRegular?: boolean; isLast?: boolean }): Promise<boolean> {
     const [before, id, takenAt] = [this.#workingError, this.#working.id, performance.now()]
+    const saved = new AbortController()
+    // The wait is aborted at the snapshot's end, and a survey notices a rank that does not answer.
+    this.#showProgress(saved.signal).catch(() => {})
     this.#workingError = (await this.#working.save(isSettled, options).catch((error: Error) => error)) ?? undefined
+    saved.abort()
     if (this.#working.id !== id) this.#noteSave('project', takenAt)
     if (this.#workingError !== undefined && before === undefined)
       this.#init.log('warn', `the script's latest files in its project are not saved: ${this.#workingError.message}`)
     return this.#workingError === undefined
+  }
+
+  /** Names each stage of a long snapshot once rank 0 has ended, because the command would be silent until the job is done. */
+  async #showProgress(signal: AbortSignal): Promise<void> {
+    let shown = ''
+    for (;;) {
+      await sleep(PROGRESS_INTERVAL_MS, undefined, { signal })
+      if (shown === this.#working.progress) continue
+      const { exit } = await this.#init.calls.call(this.#nodes[0]!, 'poll', { folder: false })
+      if (exit?.code !== 0 || signal.aborted) continue
+      shown = this.#working.progress
+      this.#init.log('info', shown)
+    }
   }
 
   #reportLoss(): void {

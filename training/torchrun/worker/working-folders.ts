@@ -13,6 +13,8 @@ type Call = <Method extends 'updateFiles' | 'saveFiles'>(
 ) => Promise<ReturnType<LeaderCalls[Method]>>
 
 export class WorkingFolders {
+  /** What the latest {@link save} is doing. */
+  progress = ''
   readonly #nodes: number[]
   readonly #call: Call
   #id = ''
@@ -64,8 +66,11 @@ export class WorkingFolders {
     const inBackground = isRegular && this.#nodes.length > 1
     const before = this.#id
     try {
-      for (const node of this.#nodes)
+      for (const node of this.#nodes) {
+        this.progress = `collecting the script's files: node ${node + 1} of ${this.#nodes.length}`
         this.#id = (await this.#call(node, 'saveFiles', { after: this.#id, isSettled, isLast, inBackground })) ?? this.#id
+      }
+      this.progress = "copying the script's files to all nodes"
       if (this.#id !== before)
         await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { id: this.#id, discards: false, inBackground })))
     } finally {
