@@ -40,6 +40,9 @@ import { hasVersion, keptVersionsOf } from './delivered-files.ts'
 import { endOfAppended, endOfLastLine, repeatedHeaderBytes } from './lines.ts'
 import { withFreeNumbers } from './numbered-folders.ts'
 
+/** After a job's id, it names the receipt of the files that have stayed on this machine. */
+export const LOCAL_SUFFIX = '-local'
+
 const CHANGED = 'what is there has changed meanwhile'
 const UNSEEN = 'the script has made it anew on a machine that lacks yours, which --share would send'
 const DIFFERS = "the copy differs from the job's file"
@@ -73,6 +76,8 @@ export interface DeliveryInit extends Destination {
   linksObjects?: boolean | undefined
   /** The paths whose content is lost. What the project has there stays as it is. */
   lost?: ReadonlySet<string> | undefined
+  /** Whether the files were written on this machine, so that they may have names such as `.env`. */
+  takesPrivateNames?: boolean
   /** Makes a file at a temporary path, in place of reading it from its snapshot. */
   copy?(stored: Stored, temporary: string): Promise<void>
 }
@@ -118,6 +123,7 @@ class Delivery {
   #earlier: Map<string, Entry[]> | undefined
   #ofAllJobs: Map<string, Entry[]> | undefined
   #receipts: Receipt[] | undefined
+  #otherReceipt: Receipt | undefined
 
   constructor(init: DeliveryInit, receipt: Receipt, isFinal: boolean) {
     this.#init = init
@@ -285,7 +291,8 @@ class Delivery {
   }
 
   async #observe(path: string, stored: Stored): Promise<Observed> {
-    if (path.split('/').some(isPrivateName)) throw new InvalidParametersError('a job may not write to such a name')
+    if (!this.#init.takesPrivateNames && path.split('/').some(isPrivateName))
+      throw new InvalidParametersError('a job may not write to such a name')
     const { entry } = stored
     const [file, local, base] = [join(this.#init.project, path), this.#statusAt(path), this.#receipt.files.get(path)]
     // The user may have moved the file away. It returns when the job ends, or is fetched again.
@@ -327,7 +334,8 @@ class Delivery {
     return (
       lstatSync(join(project, local.path)).ctimeMs < since ||
       this.#receipt.replaced.some(({ restored }) => restored?.path === local.path && isSameVersion(restored, local)) ||
-      (await this.#isEarlierResult(local))
+      (await this.#isEarlierResult(local)) ||
+      (await this.#isFromOtherDelivery(local))
     )
   }
 
@@ -422,6 +430,14 @@ class Delivery {
   async #isEarlierResult(local: Entry): Promise<boolean> {
     this.#earlier ??= await deliveredEntries(this.#init.project, ({ isFinal, submitted }) => isFinal && submitted < this.#init.since)
     return this.#earlier.get(local.path)?.some(entry => isSameVersion(entry, local)) === true
+  }
+
+  /** A job's snapshots and the files that have stayed on this machine arrive in any order, and may have versions of one file. */
+  async #isFromOtherDelivery(local: Entry): Promise<boolean> {
+    const { project, receipt } = this.#init
+    const other = receipt.endsWith(LOCAL_SUFFIX) ? receipt.slice(0, -LOCAL_SUFFIX.length) : receipt + LOCAL_SUFFIX
+    this.#otherReceipt ??= await readReceipt(project, other)
+    return isSameVersion(local, this.#otherReceipt.files.get(local.path)?.local)
   }
 
   /** Recognizes a file without a receipt, which an interrupted delivery leaves. It is still kept if it is replaced. */

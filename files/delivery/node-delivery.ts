@@ -8,6 +8,7 @@ import type { JobDelivery } from '../job-files.ts'
 import {
   DOWNLOADS,
   entryOf,
+  isPrivateName,
   isSameTime,
   isSameVersion,
   Journal,
@@ -15,6 +16,7 @@ import {
   OUTPUT_FOLDER,
   placesOf,
   privateFolderAt,
+  RECEIPTS_FOLDER,
   readReceipt,
   releasePlace,
   WORK_FOLDER
@@ -24,9 +26,10 @@ import { LARGE_FILE_BYTES, placeFile } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
 import { Inputs } from '../working/inputs.ts'
+import { isWithheld } from '../working/private-copies.ts'
 import { WrittenFiles } from '../working/written-files.ts'
 import { claimDelivery } from './claim.ts'
-import { type DeliveryInit, deliver } from './delivery.ts'
+import { type DeliveryInit, deliver, LOCAL_SUFFIX } from './delivery.ts'
 import { runFolderOf } from './run-folders.ts'
 
 type EndedJob = Pick<JobDelivery, 'folder' | 'hasEnded' | 'isSubmitter' | 'log'>
@@ -101,7 +104,7 @@ async function deliverOnNode(record: ScriptRecord, job: JobDelivery): Promise<bo
 
 /** Moves what has not left this node to where plain Python would have put it, so that the next job need not download it again. */
 async function keepLocalFiles(record: ScriptRecord, work: string, job: EndedJob): Promise<void> {
-  const init = { ...(await deliveryTo(record, job)), receipt: `${record.job}-local` }
+  const init = { ...(await deliveryTo(record, job)), receipt: record.job + LOCAL_SUFFIX }
   if ((await readReceipt(init.project, init.receipt)).isFinal) return
   const folder = privateFolderAt(work, init.project)
   const { root, cwd } = folder
@@ -112,33 +115,40 @@ async function keepLocalFiles(record: ScriptRecord, work: string, job: EndedJob)
   // A saved file may be an object of the job too, which an edit must not change.
   const copy = ({ file }: Stored, temporary: string) => linkOrCopy(file, temporary, journal.saved.has(file) ? Number.POSITIVE_INFINITY : 0)
   const found = await written.find(root, '')
+  const ofJob = (await readReceipt(init.project, record.job)).files
   for (const stored of found) {
     const { file, entry } = stored
     const path = relative(cwd, file)
     const [top = ''] = path.split('/')
+    const names = path.split('/')
+    // Only the user's own script may put such a name on a machine.
+    const isPrivate = names.some(isPrivateName)
+    if (isPrivate && !(job.isSubmitter && written.hasPrivateName(cwd, path) && !names.includes(RECEIPTS_FOLDER))) continue
+    // A later main trainer may have replaced the file.
+    if (ofJob.has(path) && ofJob.get(path)!.version.modified > lstatSync(file).ctimeMs) continue
     if (top === '..') await placeOutside(stored, copy, job)
-    else if (top !== '' && ((await written.isLocal(file, { ...entry, path })) || (DOWNLOADS.test(top) && !job.isSubmitter)))
-      local.set(path, { ...stored, entry: { ...entry, isPrepared: true } })
+    else if (top !== '' && (isPrivate || (await written.isLocal(file, { ...entry, path })) || (DOWNLOADS.test(top) && !job.isSubmitter)))
+      local.set(path, { ...stored, entry: { ...entry, isPrepared: true, ...(isWithheld(journal, file, entry) && { isWithheld: true }) } })
   }
-  if (job.isSubmitter) await keepSecretOutput(written, job, init.out)
-  if (local.size > 0) await deliverIfFree(async () => local, { ...init, copy }, job)
+  if (job.isSubmitter) await keepSecretOutput(written, journal, job, init.out)
+  if (local.size > 0) await deliverIfFree(async () => local, { ...init, copy, takesPrivateNames: true }, job)
   // A second name would keep a file's room on the disk after the user has deleted it.
   for (const { file, entry } of found) if (entry.type === 'file' && areHardLinks(file, `/${entry.path}`)) await rm(file)
 }
 
-/** No snapshot has the secrets in `job.output_dir`. The first device's version comes last, because that is the original's. */
-async function keepSecretOutput(written: WrittenFiles, { folder, log }: EndedJob, out: string): Promise<void> {
+/** No snapshot has the private files in `job.output_dir`. The first device's version comes last, because that is the original's. */
+async function keepSecretOutput(written: WrittenFiles, journal: Journal, { folder, log }: EndedJob, out: string): Promise<void> {
   const outputs = readdirSync(folder).filter(name => name.startsWith(OUTPUT_FOLDER))
   const placed = new Set<string>()
   for (const name of outputs.sort().reverse()) {
-    for (const stored of await written.find(join(folder, name), 'output')) {
-      if (!(await written.isSecret(stored.file, stored.entry))) continue
+    for (const stored of await written.find(await realpath(join(folder, name)), 'output')) {
+      if (!isWithheld(journal, stored.file) && !(await written.isSecret(stored.file, stored.entry))) continue
       await mkdir(out, { recursive: true })
       await placeFile(out, stored.entry.path, stored)
       if (stored.entry.type !== 'folder') placed.add(join(out, stored.entry.path))
     }
   }
-  if (placed.size > 0) log('info', `${named([...placed])} has a secret, so only this machine has it`)
+  if (placed.size > 0) log('info', `${named([...placed])} is private, so only this machine has it`)
 }
 
 /** Whether two paths are different hard links to one file. */

@@ -7,7 +7,7 @@ import { buffer } from 'node:stream/consumers'
 import { quickDigestOf, stampOf } from './status.ts'
 
 /** Of these kinds the latest record counts, and of the others the first. */
-const CHANGING: RecordKind[] = ['given', 'bases', 'modes', 'held', 'saved', 'starting', 'stepping', 'opened']
+const CHANGING: RecordKind[] = ['given', 'bases', 'modes', 'held', 'saved', 'starting', 'stepping', 'opened', 'withheld']
 /** Each kind is a map of the journal, except for `rebased`. */
 type RecordKind = Exclude<keyof Journal, 'path' | 'add' | 'read'> | 'rebased'
 
@@ -103,6 +103,10 @@ export class Journal {
   readonly linked = new Map<string, number>()
   /** The commands of the script that may append to files. Each has its text in place of a path. */
   readonly commands = new Map<string, number>()
+  /** The script's copies of files that have not travelled, each with its time of modification. No snapshot has them. */
+  readonly withheld = new Map<string, number>()
+  /** The submitted links that lead nowhere on another machine than the user's. */
+  readonly dangling = new Map<string, number>()
   readonly path: string
   #bytes = 0
 

@@ -51,6 +51,12 @@ export async function surveyProject(
     entry.path.split('/').includes(PROJECT_FILES, 1) || delivered.get(entry.path)?.some(other => isSameVersion(entry, other)) === true
   const [rules, ownRules] = [await IgnoreRules.ofProject(folder), new IgnoreRules()]
   await ownRules.read(folder)
+  // An earlier job's copy of a file that did not travel stays too, under any name.
+  const versions = (await readReceipts(folder)).flatMap(({ files }) => [...files.values()])
+  const withheld = Map.groupBy(
+    versions.flatMap(({ version, local }) => (version.isWithheld ? local : [])),
+    ({ path }) => path
+  )
 
   const ignored: Entry[] = []
   const secrets: string[] = []
@@ -60,7 +66,7 @@ export async function surveyProject(
     const [path, isFolder] = [join(folder, entry.path), entry.type === 'folder']
     if (!isFolder && ENV_FILE.test(basename(path))) envFiles.push(entry.path)
     if (isPrivateName(basename(path)) || shared.includes(path) || (isFolder && isOpaqueFolder(path))) return false
-    if (rules.ignores(path, isFolder)) {
+    if (rules.ignores(path, isFolder) || withheld.get(entry.path)?.some(other => isSameVersion(entry, other))) {
       ignored.push(entry)
       return false
     }
@@ -74,7 +80,7 @@ export async function surveyProject(
     return true
   }
   const all = await listFolder(folder, travels, Number.POSITIVE_INFINITY).catch(unreadable)
-  const prepared = hasOriginal ? await preparedPaths(folder) : undefined
+  const prepared = hasOriginal ? new Set(versions.flatMap(({ version, local }) => (version.isPrepared ? local.path : []))) : undefined
   // Each trainer needs its own data, and the folder of a script has no code that has not travelled.
   const isNeeded = ({ path }: Entry) => prepared?.has(path) || DOWNLOADS.test(path.split('/')[0]!) || path.endsWith('.py')
   const canFollow = (part: Entry[]) => prepared !== undefined && totalBytes(part) >= MIN_LEFT_BYTES && !part.some(isNeeded)
@@ -108,12 +114,6 @@ function nearestEnvFile(project: string): string[] {
 /** Returns only the entries of {@link surveyProject}. */
 export async function listProject(folder: string, options?: ProjectOptions): Promise<Entry[]> {
   return (await surveyProject(folder, options)).entries
-}
-
-/** Returns the paths of the downloads and the prepared data that jobs have left in a project. */
-async function preparedPaths(folder: string): Promise<Set<string>> {
-  const delivered = (await readReceipts(folder)).flatMap(({ files }) => [...files])
-  return new Set(delivered.flatMap(([path, { version }]) => (version.isPrepared ? path : [])))
 }
 
 function checkSize(folder: string, entries: Entry[]): void {

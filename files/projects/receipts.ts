@@ -11,7 +11,7 @@ const RECEIPT_VERSION = 1
 
 export interface Delivered {
   /** The job's version, and what the project had at that path afterwards. */
-  version: Entry & { isPrepared?: true }
+  version: Entry & { isPrepared?: true; isWithheld?: true }
   local: Status
   /** It is set if the job's bytes were added to a file. `at` is where they begin, unless somebody else has written between them. */
   added?: { bytes: number; digest: string; at?: number | undefined }

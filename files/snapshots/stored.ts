@@ -24,6 +24,8 @@ export interface Version extends Entry {
   isResumed?: true
   /** It is set for large data that the script has made before its first step, as it will again wherever that is missing. */
   isPrepared?: true
+  /** It is set for a copy of a file that has not travelled. Only a delivery on its own machine has it. */
+  isWithheld?: true
   /** It is set if a script on another machine than the user's has found nothing at this path, or in this folder only the `seen` names. */
   isUnseen?: true
   seen?: string[]

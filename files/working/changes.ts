@@ -18,6 +18,7 @@ import { isObject } from '../snapshots/names.ts'
 import type { Stored } from '../snapshots/stored.ts'
 import { hasEarlierBytes, withAppendHint } from './appended.ts'
 import type { Checkout } from './checkout.ts'
+import { isWithheld } from './private-copies.ts'
 import { type Change, type Changes, isText } from './written-files.ts'
 
 /** It reads little, because `mesh run` polls it. @param written - all that is in the folders and was not given */
@@ -48,7 +49,12 @@ export async function findChanges(checkout: Checkout, written: readonly Stored[]
   // A link that has taken the place of a folder may lead to files of the same names.
   const isDisplaced = (path: string): boolean => parentsOf(path).some(parent => nonFolders.has(parent))
   const wasHere = (path: string): boolean => bases.has(path) || checkout.unsaved.has(checkout.fileOf(path))
-  const isRemoved = (path: string): boolean => isDisplaced(path) || (wasHere(path) && entryOf(checkout.fileOf(path)) === undefined)
+  const present = new Set(written.map(({ entry }) => entry.path))
+  // The earlier version of a file that now has to stay here would pass for the present one.
+  const isOutdated = (path: string): boolean =>
+    !present.has(path) && !snapshot.files.get(path)!.entry.isResumed && isWithheld(journal, checkout.fileOf(path))
+  const isRemoved = (path: string): boolean =>
+    isDisplaced(path) || isOutdated(path) || (wasHere(path) && entryOf(checkout.fileOf(path)) === undefined)
   return { changed, removed: [...snapshot.working.keys()].filter(isRemoved) }
 }
 

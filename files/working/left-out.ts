@@ -4,9 +4,11 @@ import { dirname } from 'node:path'
 import { entryOf, type Journal, type Log, named, type PrivateFolder } from '../projects/index.ts'
 import { hasChangedSince, isInCache, returningPaths } from './outside.ts'
 import type { Location } from './side-effects.ts'
-import { LISTED, SECRET } from './written-files.ts'
+import { LISTED, PRIVATE_COPY, PRIVATE_NAME, SECRET } from './written-files.ts'
 
 const OUTSIDE_PROJECT = "it is outside the project's folder"
+/** The node puts the files that stay for these reasons into its own folder of the project. */
+const KEPT = [OUTSIDE_PROJECT, LISTED, SECRET, PRIVATE_COPY]
 
 export interface LeftOutInit extends PrivateFolder {
   /** The job's folder on this node. */
@@ -72,7 +74,7 @@ export class LeftOut {
     }
     for (const [reason, files] of Map.groupBy(this.reasons.keys(), file => this.reasons.get(file))) {
       if (reason === undefined) continue
-      const isKept = keepsLocalFiles && [OUTSIDE_PROJECT, LISTED, SECRET].includes(reason)
+      const isKept = (keepsLocalFiles && KEPT.includes(reason)) || (areInPlace && reason === PRIVATE_NAME)
       const names = this.#newNames(reason, files, isKept)
       if (names !== '') log('warn', [`${names} will stay on ${node} ${isKept ? 'only' : 'and not return with the job'}, because ${reason}`])
     }

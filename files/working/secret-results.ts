@@ -1,6 +1,7 @@
 /** Recognizes the secrets among a script's results, also in the archives that it makes of its project. */
 import { open } from 'node:fs/promises'
 import { MalformedError } from '../../common/index.ts'
+import type { ArchiveMember } from '../../datasets/formats/archives.ts'
 import { type Entry, hasSecretContent, isSecretName } from '../projects/index.ts'
 import { isSecretText, mayHaveKey } from '../projects/secret-files.ts'
 import { COARSE_TIME_MS } from '../projects/status.ts'
@@ -21,9 +22,9 @@ export class SecretResults {
     const known = this.#known.get(file)
     if (known?.version === version) return known.isSecret
     const isSettled = entry.type === 'file' && Date.now() - entry.modified > COARSE_TIME_MS
-    const isArchive = entry.type === 'file' && (TAR.test(file) || /\.zip$/i.test(file))
-    const isSecret = hasSecretContent(file, entry) || (isArchive && (await packsSecret(file, entry.bytes)))
-    if (isSettled || isArchive) this.#known.set(file, { version, isSecret })
+    const isPacked = entry.type === 'file' && isArchive(file)
+    const isSecret = hasSecretContent(file, entry) || (isPacked && (await packsSecret(file, entry.bytes)))
+    if (isSettled || isPacked) this.#known.set(file, { version, isSecret })
     return isSecret
   }
 }
@@ -33,21 +34,37 @@ function isSecretPath(path: string): boolean {
 }
 
 async function packsSecret(file: string, size: number): Promise<boolean> {
+  let candidates = 0
+  const matches = (path: string): boolean => isSecretPath(path) || (!SAMPLE.test(path) && candidates++ < MAX_READ_MEMBERS)
+  for await (const member of membersOf(file, size, matches)) {
+    if (isSecretPath(member.path)) return true
+    if (mayHaveKey(member.path, member.size) && isSecretText((await member.read().catch(unlessMalformed)) ?? Buffer.of())) return true
+  }
+  return false
+}
+
+export function isArchive(file: string): boolean {
+  return TAR.test(file) || /\.zip$/i.test(file)
+}
+
+/** Yields the files in an archive, as far as it can be read. Any other file has none. */
+export async function* membersOf(file: string, size: number, matches: (path: string) => boolean): AsyncGenerator<ArchiveMember> {
+  if (!isArchive(file)) return
   const { tarFiles, zipFiles } = await import('../../datasets/formats/archives.ts')
   // A file that cannot be read is reported when it is copied.
   const handle = await open(file).catch(() => undefined)
-  if (handle === undefined) return false
+  if (handle === undefined) return
   const read = async (offset: number, length: number) => (await handle.read(Buffer.alloc(length), 0, length, offset)).buffer
-  let candidates = 0
-  const matches = (path: string): boolean => isSecretPath(path) || (!SAMPLE.test(path) && candidates++ < MAX_READ_MEMBERS)
   try {
-    for await (const member of (TAR.test(file) ? tarFiles : zipFiles)({ size, displayName: file, read }, matches))
-      if (isSecretPath(member.path) || (mayHaveKey(member.path, member.size) && isSecretText(await member.read()))) return true
+    yield* (TAR.test(file) ? tarFiles : zipFiles)({ size, displayName: file, read }, matches)
   } catch (error) {
-    // The script may still be writing the archive, and PyTorch's checkpoints often end in `.tar`.
-    if (!(error instanceof MalformedError)) throw error
+    unlessMalformed(error)
   } finally {
     await handle.close()
   }
-  return false
+}
+
+/** The script may still be writing an archive, and PyTorch's checkpoints often end in `.tar`. */
+function unlessMalformed(error: unknown): undefined {
+  if (!(error instanceof MalformedError)) throw error
 }

@@ -3,11 +3,12 @@
  * that it has read.
  */
 import { basename, dirname, resolve } from 'node:path'
-import { entryOf, isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
-import type { Snapshot } from '../snapshots/snapshot.ts'
+import { type Entry, entryOf, isSameTime, isSameVersion, type Journal, type PrivateFolder } from '../projects/index.ts'
+import { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
 import { Deletions, deletionOf } from './deletions.ts'
 import { findOutside } from './outside.ts'
+import { PrivateCopies } from './private-copies.ts'
 import { asEarlier, type Read, Reads } from './reads.ts'
 import { aliasesIn, linksAmong, type PathPair, withSavedPaths } from './saved-paths.ts'
 import { SecretResults } from './secret-results.ts'
@@ -28,6 +29,7 @@ export function placesNamedBy({ cwd, args = [] }: { cwd: string; args?: readonly
 export class SideEffects {
   readonly deletions: Deletions
   readonly reads: Reads
+  readonly copies: PrivateCopies
   readonly #journal: Journal
   readonly #folder: PrivateFolder
   readonly #location: Location
@@ -41,6 +43,8 @@ export class SideEffects {
   constructor(journal: Journal, folder: PrivateFolder, location: Location, namedPaths: string[]) {
     this.deletions = new Deletions(journal, folder.cwd)
     this.reads = new Reads(journal, folder)
+    const isResult = async (path: string) => (await this.reads.resultsAmong([path], Snapshot.EMPTY)).length > 0
+    this.copies = new PrivateCopies(journal, { ...folder, isHome: location === 'home', isResult })
     this.#journal = journal
     this.#folder = folder
     this.#location = location
@@ -79,8 +83,11 @@ export class SideEffects {
 
   /** Returns what the script has left in its temporary folder. */
   async temporary(): Promise<Change[]> {
-    return (await findTemporary(this.#journal, this.#secrets)).map(stored => ({ ...stored, isText: false }))
+    return (await findTemporary(this.#journal, this.#isPrivate)).map(stored => ({ ...stored, isText: false }))
   }
+
+  readonly #isPrivate = async (file: string, entry: Entry): Promise<boolean> =>
+    (await this.#secrets.has(file, entry)) || (await this.copies.has(file, entry))
 
   #aliases(): PathPair[] {
     if (this.#journal.aliases.size === 0) return []
@@ -148,7 +155,7 @@ export class SideEffects {
       const times = this.#ownOutside.get(entry.path) ?? new Set()
       // A script may give a new version an earlier time, so times only choose between those of two machines.
       const isLatest = saved === undefined || times.has(saved.modified) || entry.modified >= saved.modified
-      if (isLatest && !isSameVersion(entry, saved) && !(await this.#secrets.has(stored.file, entry)))
+      if (isLatest && !isSameVersion(entry, saved) && !(await this.#isPrivate(stored.file, entry)))
         changed.push({ ...stored, isText: await isText(stored) })
       this.#ownOutside.set(entry.path, times.add(entry.modified))
     }

@@ -1,3 +1,4 @@
+import { existsSync } from 'node:fs'
 import { mkdir, realpath } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import pLimit from 'p-limit'
@@ -26,7 +27,7 @@ import { placesNamedBy, SideEffects } from './side-effects.ts'
 import { SmallFiles } from './small-files.ts'
 import { type Difference, type SaveOptions, SnapshotWriter, type SnapshotWriterInit } from './snapshot-writer.ts'
 import { undoAfter } from './undo-log.ts'
-import { type Change, type Changes, isText, WrittenFiles } from './written-files.ts'
+import { type Change, type Changes, isText, PRIVATE_COPY, WrittenFiles } from './written-files.ts'
 
 const MAX_NAMED_LOSSES = 40
 
@@ -110,7 +111,10 @@ export class WorkingFolder {
       return !isResult && !isMadeAgain && !isUndone && (await checkout.inputs.isUnchanged(file, entry))
     })
     const folder = new WorkingFolder(init, checkout, written)
-    const { tracked } = checkout.journal
+    const { tracked, given: submitted, modes, dangling } = checkout.journal
+    // Of the given paths, only links have a time and no mode.
+    for (const [link, modified] of init.location === 'away' ? submitted : [])
+      if (modified > 0 && !modes.has(link) && !dangling.has(link) && !existsSync(link)) checkout.journal.add('dangling', link)
     if (tracked.size > 0) folder.#leftovers = (await folder.#find()).filter(({ file }) => tracked.has(file))
     return folder
   }
@@ -361,8 +365,8 @@ export class WorkingFolder {
   }
 
   /** Whether a file must stay on this node, given its entry with a path in the script's folder. */
-  isSecret(file: string, entry: Entry): Promise<boolean> {
-    return this.#written.isSecret(file, entry)
+  async isSecret(file: string, entry: Entry): Promise<boolean> {
+    return (await this.#written.isSecret(file, entry)) || (await this.sideEffects.copies.has(file, entry))
   }
 
   /** @see outsidePlaces */
@@ -442,7 +446,17 @@ export class WorkingFolder {
     const { cwd, output } = this.#init
     const leaveOut = (file: string, reason?: string) => void this.#checkout.leftOut.reasons.set(file, reason)
     const inProject = await this.#written.find(cwd, 'project', leaveOut)
-    return output === undefined ? inProject : [...inProject, ...(await this.#written.find(output, 'output', leaveOut))]
+    const written = output === undefined ? inProject : [...inProject, ...(await this.#written.find(output, 'output', leaveOut))]
+    // The script may have read a file and copied it during the search.
+    await this.journal.read()
+    const found: Stored[] = []
+    for (const stored of written) {
+      const { file, entry } = stored
+      const isSaved = isSameVersion(entry, this.snapshot.files.get(entry.path)?.entry)
+      if (!isSaved && (await this.sideEffects.copies.has(file, entry))) leaveOut(file, PRIVATE_COPY)
+      else found.push(stored)
+    }
+    return found
   }
 
   async #changes(): Promise<Changes> {

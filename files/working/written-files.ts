@@ -14,7 +14,8 @@ import {
   isPrivateName,
   isSecretName,
   type Journal,
-  MESH_IGNORE
+  MESH_IGNORE,
+  parentsOf
 } from '../projects/index.ts'
 import { COARSE_TIME_MS, readPart } from '../projects/status.ts'
 import { endTurnIfDue } from '../projects/turns.ts'
@@ -22,10 +23,13 @@ import { databaseOf } from '../snapshots/databases.ts'
 import { isLog } from '../snapshots/logs.ts'
 import type { NewVersion } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
+import { isWithheld } from './private-copies.ts'
 import { SecretResults } from './secret-results.ts'
 
 export const LISTED = `${MESH_IGNORE} lists it`
 export const SECRET = 'it has a secret'
+export const PRIVATE_NAME = 'such a name never travels'
+export const PRIVATE_COPY = 'it has the content of a file that has not travelled, which --share would send'
 /** Python's bytecode, and the temporary files of place.ts. Nobody misses them. */
 const UNMENTIONED = /^(__pycache__|\.gradmesh-.*\.part|\.nfs[0-9a-f]{16,})$/
 /** A file is taken for text if it has no null byte among this many. */
@@ -80,9 +84,15 @@ export class WrittenFiles {
     return written
   }
 
-  /** Whether a path in the project stays on its node because it is a download, a cache or a secret. */
+  /** Whether a path in the project stays on its node because it is a download, a cache, a secret, or a copy of a private file. */
   async isLocal(file: string, entry: Entry): Promise<boolean> {
-    return this.#isUnwanted(file, entry) || (await this.#secrets.has(file, entry))
+    return this.#isUnwanted(file, entry) || isWithheld(this.#journal, file, entry) || (await this.#secrets.has(file, entry))
+  }
+
+  /** Whether the script has made a name that never travels on the way to a path in the project. That is never the user's own `.git`. */
+  hasPrivateName(cwd: string, path: string): boolean {
+    const outermost = [...parentsOf(path), path].find(own => isPrivateName(basename(own)))
+    return outermost !== undefined && this.#journal.given.get(join(cwd, outermost)) !== 0
   }
 
   async isSecret(file: string, entry: Entry): Promise<boolean> {
@@ -93,7 +103,7 @@ export class WrittenFiles {
    * Returns what the job has written in a folder, including what snapshots have put there.
    *
    * @param top - the first part of the returned paths
-   * @param leaveOut - without it, downloads, caches and files with a secret content are returned too
+   * @param leaveOut - without it, downloads, caches and secrets are returned too
    */
   async find(root: string, top: string, leaveOut?: LeaveOut): Promise<Stored[]> {
     const found: Stored[] = []
@@ -106,7 +116,7 @@ export class WrittenFiles {
       // SQLite makes the index of a log again.
       if (own.endsWith('-shm') && databaseOf(file) !== undefined) return
       if (own !== '' && !(await this.#isGiven(file, { ...entry, path: join(top, own) }))) {
-        if (top !== 'output' && isPrivateName(basename(own))) return void leaveOut?.(file, 'such a name never travels')
+        if (leaveOut && top !== 'output' && isPrivateName(basename(own))) return void leaveOut(file, PRIVATE_NAME)
         if (leaveOut && this.#isUnwanted(file, entry)) return void leaveOut(file, this.#isCache(file, own) ? undefined : LISTED)
         if (leaveOut && (await this.isSecret(file, { ...entry, path: basename(own) }))) return void leaveOut(file, SECRET)
         found.push({ entry: { ...entry, path: join(top, own) }, file, offset: 0 })

@@ -220,6 +220,26 @@ def test_files_that_are_too_large_to_copy_for_a_program_are_reported(place):
     assert place.records("linked").keys() == {str(place.copy / "out")}
 
 
+def test_only_a_copy_of_the_code_skips_a_link_whose_target_has_not_travelled(place):
+    (place.copy / "data").mkdir()
+    links = [place.copy / "settings.txt", place.copy / "data/table.csv"]
+    for link in links:
+        link.symlink_to("absent")
+    with open(place.journal, "a") as journal:
+        journal.writelines(f"dangling 0 {link}\0" for link in links)
+    code = """
+import os, shutil
+shutil.copytree(".", "out/code", ignore=shutil.ignore_patterns("out"))
+shutil.copytree(".", "out/links", ignore=shutil.ignore_patterns("out"), symlinks=True)
+print(sorted(os.listdir("out/code")), sorted(os.listdir("out/links")), os.listdir("data"))
+try:
+    shutil.copytree("data", "out/data")
+except shutil.Error:
+    print("refused")
+"""
+    assert place.run(code).splitlines() == ["['data', 'train.py'] ['data', 'settings.txt', 'train.py'] ['table.csv']", "refused"]
+
+
 def test_a_run_folder_opens_but_is_not_listed_until_the_script_writes_there(place):
     borrow(place, {"runs/first/model": "weights", "runs/second/model": "weights"})
     with open(place.journal, "a") as journal:

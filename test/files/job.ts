@@ -49,6 +49,7 @@ export async function submitAgain(root: string, job: string) {
       output = undefined as string | undefined,
       isExclusive = false,
       joinsAppended = false,
+      keepsLocalFiles = false,
       command = undefined as ShellCommand | undefined,
       maxBytes = undefined as number | undefined
     } = {}
@@ -86,7 +87,8 @@ export async function submitAgain(root: string, job: string) {
       location,
       isExclusive,
       joinsAppended,
-      command
+      command,
+      keepsLocalFiles
     })
     /** Appends as a script does. */
     const append = async (path: string, text: string) => {

@@ -41,6 +41,7 @@ Kind = Literal[
     "linked",
     "temporary",
     "commands",
+    "dangling",
 ]
 # files/projects/secret-files.ts has the same names.
 _ENV_FILE = re.compile(r"\.env(\..*)?|.+\.env|\.envrc")

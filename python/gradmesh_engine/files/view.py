@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import sys
+import traceback
 
 from .audit import is_own_work, own_work
 from .borrowed import BORROWED
@@ -21,6 +23,7 @@ class PrivateView:
         self._root = os.path.join(journal.root, "")
         # The names in each folder that gradmesh has made. files/projects/run-folders.ts chooses them.
         self._hidden: dict[str, set[str]] | None = None
+        self._dangling: set[str] | None = None
 
     def supply(self, path: str) -> bool:
         if is_own_work() or not self._earlier.may_be_missing:
@@ -47,8 +50,19 @@ class PrivateView:
                 self._earlier.supply_listing(folder)
                 real = os.path.realpath(folder)
                 unused = (name for name in self._hidden_in(real) if self._is_unused(os.path.join(real, name)))
-                return frozenset([*unused, *self._earlier.run_folders_in(real)])
+                return frozenset([*unused, *self._earlier.run_folders_in(real), *self._links_to_skip(real)])
         return None
+
+    def _links_to_skip(self, folder: str) -> list[str]:
+        """A copy of the code lacks the files that have not travelled, and so must not fail at a link to one."""
+        if self._dangling is None:
+            self._dangling = self._journal.paths("dangling")
+        links = [link for link in self._dangling if os.path.dirname(link) == folder]
+        if not (links and _copies_code(self._earlier)):
+            return []
+        for link in links:
+            self._earlier.supply(os.path.realpath(link))
+        return [os.path.basename(link) for link in links if not os.path.exists(link)]
 
     def _hidden_in(self, folder: str) -> set[str]:
         if self._hidden is None:
@@ -68,3 +82,13 @@ class PrivateView:
             self._is_unused(entry.path) if entry.name in hidden else entry.is_symlink() and os.readlink(entry).startswith(BORROWED)
             for entry in entries
         )
+
+
+def _copies_code(earlier: EarlierResults) -> bool:
+    """Whether the caller is `shutil.copytree`, which follows links, for the project or a folder with Python files."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_globals.get("__name__") == "shutil")
+    calls = [frame.f_locals for frame in frames if frame.f_code.co_name == "copytree"]
+    if not calls or calls[-1]["symlinks"]:
+        return False
+    top = os.fsdecode(calls[-1]["src"])
+    return earlier.path_in_project(top) == "" or any(name.endswith(".py") for name in os.listdir(top))
