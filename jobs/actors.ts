@@ -159,7 +159,7 @@ export type NodeCalls = {
    * Returns the local paths of the chain of a snapshot, or else of the newest one, and fetches them if necessary. Only the node's own
    * workers may call this.
    */
-  snapshot(request: { job: string; id?: string; priority?: Priority; onlyArchives?: boolean }): string[]
+  snapshot(request: { job: string; id?: string; priority?: Priority; onlyArchives?: boolean; mayBeLost?: boolean }): string[]
   /** Like the coordinator's `agree`. Without a text, it returns the finding that this node knows. Only its own trainers may call this. */
   agree(request: { job: string; slot: string; name: string; text: string | null }): Finding | null
   /** Returns the trainer that leads a job's trainers on this node: the first to ask, until it exits. Only its own trainers may call this. */

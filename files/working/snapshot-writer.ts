@@ -30,7 +30,10 @@ const SAVE_ATTEMPTS = 3
 /** The node's side of a job's snapshots. */
 export interface SnapshotStore {
   /** Returns the local paths of a snapshot's chain, which the node fetches if necessary. Without an id, that is the newest snapshot. */
-  locateSnapshot(id?: string, options?: { priority: 'background' | 'awaited'; onlyArchives?: boolean }): Promise<string[]>
+  locateSnapshot(
+    id?: string,
+    options?: { priority?: 'background' | 'awaited'; onlyArchives?: boolean; mayBeLost?: boolean }
+  ): Promise<string[]>
   /** Announces a file of the job. Unless `waits` is false, it also waits until another node has a copy. */
   offer(name: string, options?: { waits: boolean; givesWay?: boolean }): Promise<void>
   /** Says that somebody now waits for the offers that give way to the script. */

@@ -18,6 +18,7 @@ import { AwaitedFiles } from './awaited-files.ts'
 import { findChanges } from './changes.ts'
 import { Checkout } from './checkout.ts'
 import { discardChanges } from './discard.ts'
+import { Locator } from './locator.ts'
 import { lostRecordOf, stillLost } from './lost-saves.ts'
 import { type OutsidePlace, outsidePlaces } from './outside.ts'
 import { cutLogs, logRecordsFor } from './outside-logs.ts'
@@ -67,6 +68,7 @@ export interface UpdateOptions {
 export class WorkingFolder {
   readonly journal: Journal
   readonly sideEffects: SideEffects
+  readonly locator: Locator
   /** With it, the folders stay as they are when another worker takes a snapshot, and the next one undoes that. */
   isAuthoritative = false
   readonly #init: WorkingFolderInit
@@ -88,6 +90,7 @@ export class WorkingFolder {
     const { journal } = checkout
     this.#init = init
     this.journal = journal
+    this.locator = new Locator(init.store)
     this.#checkout = checkout
     this.#written = written
     this.#awaited = new AwaitedFiles(dirname(journal.path))
@@ -159,7 +162,7 @@ export class WorkingFolder {
 
   /** Gives the script those awaited files of a snapshot that need none of its large ones. */
   async placeSmall(id: string): Promise<void> {
-    const archives = await this.#init.store.locateSnapshot(id, { priority: 'background', onlyArchives: true })
+    const archives = await this.locator.locate(id, { priority: 'background', onlyArchives: true })
     await this.#inTurn(async () => {
       if (!this.isAuthoritative && !this.#isClosed) await this.#small.place(await Snapshot.read(archives, this.snapshot), this.#awaited)
     })
@@ -464,7 +467,7 @@ export class WorkingFolder {
   }
 
   async #locate(id: string | undefined, priority?: 'background' | 'awaited'): Promise<string[]> {
-    return id === undefined || id > this.snapshot.id ? await this.#init.store.locateSnapshot(id, priority && { priority }) : []
+    return id === undefined || id > this.snapshot.id ? await this.locator.locate(id, priority && { priority }) : []
   }
 
   async #advance(next: Snapshot): Promise<void> {

@@ -112,9 +112,9 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         checkLocal(from)
         return completeCheckpoints(init.files.list(jobNamed(jobs, job)).map(file => file.name))
       },
-      snapshot: ({ from }, { job, id, priority = 'awaited', onlyArchives }) => {
+      snapshot: ({ from }, { job, id, priority = 'awaited', ...options }) => {
         checkLocal(from)
-        return init.files.snapshotPaths(jobNamed(jobs, job), id, priority, { onlyArchives })
+        return init.files.snapshotPaths(jobNamed(jobs, job), id, priority, options)
       },
       agree: ({ from }, { job, slot, name, text }) => {
         checkLocal(from)

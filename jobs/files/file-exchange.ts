@@ -18,7 +18,7 @@ import { chunks, describe, describePiece, mayBeLinked } from './file-store.ts'
 import { type FilesInit, Holdings } from './holdings.ts'
 import { heldFiles, hiddenByEdits, listFiles } from './listing.ts'
 import { Mirrors } from './mirrors.ts'
-import { checkMissing, completeCheckpoints, isExchanged } from './offers.ts'
+import { checkMissing, completeCheckpoints, isExchanged, offersOf } from './offers.ts'
 import { LARGE_FILE_BYTES } from './old-versions.ts'
 import { Replication } from './replication.ts'
 import { mayCopyLater } from './submitter-copies.ts'
@@ -32,6 +32,8 @@ const MISSING_HOLDER_TIMEOUT_MS = 60_000
 /** How long a node waits for the offer of a snapshot that nobody is hashing, and how often it looks for it. */
 const OFFER_TIMEOUT_MS = 25_000
 const OFFER_POLL_MS = 10
+/** The wait for a snapshot that may be lost with a dead node, so that only the offer of a copy can be on its way. */
+const COPY_OFFER_TIMEOUT_MS = 1000
 /** How long a listing waits for the files that a job's result names. Their nodes may be down. */
 const RESULT_OFFER_TIMEOUT_MS = 10_000
 const PARALLEL_HASHES = 4
@@ -313,16 +315,19 @@ export class Files {
    * Returns the local paths of a snapshot's chain, and fetches them if necessary.
    *
    * @param id - a snapshot that another node has just offered; a later one may take its place. @default the newest that a live node holds
+   * @param options.mayBeLost - whether the job may have gone on without the trainer that has taken the snapshot
    * @throws NotFoundError
    */
   async snapshotPaths(
     job: LocalJob,
     id = '',
     priority: Priority = job.result === undefined ? 'background' : 'awaited',
-    { onlyArchives = false } = {}
+    { onlyArchives = false, mayBeLost = false } = {}
   ): Promise<string[]> {
     await this.#holdings.discovered(job)
-    let end: number | undefined
+    const { mesh } = this.#init
+    const isDead = ({ holder }: { holder: string }) => holder !== mesh.peer && !mesh.alive().includes(holder)
+    let since: number | undefined
     let askedAt = performance.now()
     for (;;) {
       try {
@@ -331,12 +336,13 @@ export class Files {
         // The offer may still be on its way, or a newer snapshot may have replaced this one.
         if (!(error instanceof NotFoundError) || this.#init.closed.aborted) throw error
         const now = performance.now()
-        if (now - askedAt > OFFER_TIMEOUT_MS / 2) {
+        const timeout = mayBeLost && offersOf(mesh, job).some(isDead) ? COPY_OFFER_TIMEOUT_MS : OFFER_TIMEOUT_MS
+        if (now - askedAt > timeout / 2) {
           askedAt = now
-          if (await this.#isHashedAnywhere(id)) end = undefined
+          if (await this.#isHashedAnywhere(id)) since = undefined
         }
-        end ??= now + OFFER_TIMEOUT_MS
-        if (now > end) throw error
+        since ??= now
+        if (now - since > timeout) throw error
         await sleep(OFFER_POLL_MS)
       }
     }

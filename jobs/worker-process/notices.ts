@@ -67,9 +67,9 @@ export class Notices {
   /** Returns the local paths of the chain of a snapshot, or else of the newest one. */
   locateSnapshot(
     id?: string,
-    { priority = 'awaited', onlyArchives = false }: { priority?: Priority; onlyArchives?: boolean } = {}
+    { priority = 'awaited', ...options }: { priority?: Priority; onlyArchives?: boolean; mayBeLost?: boolean } = {}
   ): Promise<string[]> {
-    const request = { job: this.caller.job, priority, ...(id !== undefined && { id }), ...(onlyArchives && { onlyArchives }) }
+    const request = { job: this.caller.job, priority, ...(id !== undefined && { id }), ...options }
     return this.node.call('snapshot', request, { deadline: FILES_TIMEOUT_MS })
   }
 

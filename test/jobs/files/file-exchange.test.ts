@@ -19,6 +19,7 @@ import { decode } from 'cborg'
 import t, { type Test } from 'tap'
 import { NotFoundError, silentLogger, systemClock } from '../../../common/index.ts'
 import { snapshotFile } from '../../../files/snapshots/names.ts'
+import { Locator } from '../../../files/working/locator.ts'
 import { needsCopy } from '../../../jobs/agent/drain-status.ts'
 import type { LocalJob } from '../../../jobs/agent/local-job.ts'
 import { checkpointFiles, checkpointName } from '../../../jobs/checkpoint-names.ts'
@@ -282,6 +283,31 @@ t.test("once the job has ended, a trainer's wait for a replaced snapshot goes on
   })
   t.same(await replica.files.snapshotPaths(replica.job, '', 'background'), [join(replica.job.folder, last!)])
   t.notOk(replica.job.files.has(first!))
+})
+
+t.test('the wait for a snapshot ends soon only if both its trainer and a node are lost', async t => {
+  const [reader, holder] = await readerAndHolder(t, jobOf({ scriptArgs: [] }))
+  const [first, second, third] = ['00000001000000010000', '00000001000000020000', '00000001000000030000']
+  const locator = new Locator({
+    locateSnapshot: (id, options) => reader.files.snapshotPaths(reader.job, id, 'awaited', options),
+    offer: async () => {}
+  })
+  const saveLate = async (id: string, located: Promise<string[]>) => {
+    await sleep(1500)
+    await save(holder, [snapshotFile(id)])
+    t.same(await located, [join(reader.job.folder, snapshotFile(id))])
+  }
+  await save(holder, ['model.onnx'])
+  await locator.afterLoss(first, () => saveLate(first, locator.locate(first)))
+
+  const { alive } = reader.mesh
+  reader.mesh.alive = () => ['a']
+  const started = performance.now()
+  const [lost, later] = [t.rejects(locator.locate(second), /no live node holds/), locator.locate(third)]
+  await locator.afterLoss(second, async () => void (await lost))
+  t.ok(performance.now() - started < 10_000)
+  reader.mesh.alive = alive
+  await saveLate(third, later)
 })
 
 t.test("a listing waits for the files that the job's result names", async t => {

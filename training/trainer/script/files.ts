@@ -150,7 +150,8 @@ export class ScriptFiles implements ScriptFolders {
     const files = new ScriptFiles(init, await ScriptFolder.open(init))
     await files.update()
     // An earlier trainer on this node may have died while it awaited files.
-    await files.#working.update(files.#working.awaitedId, { priority: 'background' }).catch(files.#warnOfMissing)
+    const { awaitedId, locator } = files.#working
+    await locator.afterLoss(awaitedId, () => files.#working.update(awaitedId, { priority: 'background' })).catch(files.#warnOfMissing)
     if (files.#strategy.synchronous && !files.#folder.isShared) await files.#working.dropUnsavedOfSteps()
     return files
   }
@@ -296,7 +297,7 @@ export class ScriptFiles implements ScriptFolders {
     // Without `if job.is_main`, this trainer's script has written the same.
     const own = status.unsaved.length === 0 ? [] : (await this.#working.changes()).changed.map(({ file }) => this.#shown(file))
     const unsaved = status.savedStep < (this.#init.step() ?? 0) ? status.unsaved.filter(path => !own.includes(path)) : []
-    await this.update({ waits: true })
+    await this.#updateAfterLoss()
     const { id } = this.#working.snapshot
     if (id >= this.#heardOf) return unsaved.length === 0 ? undefined : { paths: unsaved, canReturn: true }
     const missing = this.#announced.flatMap(message => (message.id > id ? message.contents! : []))
@@ -479,7 +480,9 @@ export class ScriptFiles implements ScriptFolders {
     await this.#working.journal.read()
     // A script does not wait for a file that it has open already.
     const hasOpenFiles = [...this.#working.journal.held.values()].some(Boolean) || Boolean(this.#status?.open.length)
-    await this.update({ waits: hasOpenFiles || !this.#strategy.synchronous })
+    const previous = this.#strategy.synchronous ? undefined : this.#status?.trainer
+    if (previous !== undefined && !this.#init.peers.channel(previous)) await this.#updateAfterLoss()
+    else await this.update({ waits: hasOpenFiles || !this.#strategy.synchronous })
     const lost = this.#strategy.synchronous ? undefined : await this.#salvage()
     const takeover = { step: call.step, status: this.#status, isSynchronous: this.#strategy.synchronous }
     // After a loss, what this script has written itself is newer than the snapshot.
@@ -512,6 +515,11 @@ export class ScriptFiles implements ScriptFolders {
     if (lost !== undefined) await this.#saveSalvaged(lost, call.step)
     await this.#tellSaved(call.step, undefined, [])
     return undefined
+  }
+
+  /** Waits for those files of a lost main trainer that can still arrive. */
+  #updateAfterLoss(): Promise<void> {
+    return this.#working.locator.afterLoss(this.#heardOf, () => this.update({ waits: true }))
   }
 
   /** Keeps what has arrived of an asynchronous job's last saves. Returns the paths of the others, or undefined if all is here. */
