@@ -10,6 +10,12 @@ import type { JobSource } from './follow.ts'
 import { type RunFolder, readConfig, type SyncOptions } from './run-folder.ts'
 import { MlflowTracker } from './tracking/mlflow.ts'
 
+interface RecorderOptions extends SyncOptions {
+  mlflow?: string
+  /** Whether the folder is deleted once the job has ended. */
+  isDiscarded?: boolean
+}
+
 /** Writes a job into its run folder. Checkpoints are downloaded as they appear, so that they outlive the node that wrote them. */
 export class RunRecorder {
   readonly #folder: RunFolder
@@ -23,7 +29,7 @@ export class RunRecorder {
   #hasForecast = false
   #isSyncQueued = false
 
-  constructor(folder: RunFolder, source: JobSource, job: string, { mlflow: url, ...options }: SyncOptions & { mlflow?: string }) {
+  constructor(folder: RunFolder, source: JobSource, job: string, { mlflow: url, ...options }: RecorderOptions) {
     this.#folder = folder
     this.#source = source
     this.#job = job

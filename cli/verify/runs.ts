@@ -56,7 +56,7 @@ export class ObservedRun {
       throw error
     })
     folder!.begin({ job, spec, settings }, context.date(), resumed)
-    const recorder = new RunRecorder(folder!, { service: node }, job, { signal, warn: context.warn })
+    const recorder = new RunRecorder(folder!, { service: node }, job, { signal, warn: context.warn, isDiscarded: true })
     return new ObservedRun(init, job, spec.env ?? {}, recorder, () => folder!.close())
   }
 

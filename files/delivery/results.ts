@@ -68,6 +68,8 @@ export interface ResultsOptions {
   note?: ((message: string) => void) | undefined
   /** Is given a line that says how far the last delivery of many files is, and then undefined. */
   onDelivery?: ((line: string | undefined) => void) | undefined
+  /** Whether the run's folder is deleted afterwards, so that the user is not sent there for the files from outside the project. */
+  isDiscarded?: boolean
   signal?: AbortSignal | undefined
 }
 
@@ -162,7 +164,7 @@ export class ScriptResults {
       const elsewhere = Object.groupBy(snapshot.below('outside').keys(), path =>
         path.startsWith(`${TEMPORARY_FOLDER}/`) ? 'temporary' : 'outside'
       )
-      const { outside = [], temporary } = elsewhere
+      const { outside = [], temporary } = this.#options.isDiscarded ? {} : elsewhere
       if (temporary !== undefined)
         note?.(`what the script has left in its temporary folder is in ${join(this.#out, OUTSIDE_FILES, TEMPORARY_FOLDER)}`)
       const isTrial = status.spec?.privateFolder
