@@ -25,7 +25,7 @@ const SYSTEM_FLAGS: Partial<Record<System, string[]>> = {
   'gradmesh-unsorted': ['--keep-padding'],
   'gradmesh-own-results': ['--own-results']
 }
-/** Every trainer writes there, which gradmesh allows only in a hidden file. */
+/** Every trainer writes there, which gradmesh allows in a hidden file of the home folder. */
 const MARKS = `${HOME}/.marks`
 const HELPERS = ['clock.py', 'hf_common.py', 'fast_bfloat16.py']
 /** Sampling takes CPU time from the program, so it is rare. */

@@ -4,6 +4,7 @@ import { homedir, tmpdir } from 'node:os'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { type Entry, entryOf, hasUsualMode, isPrivateName, type Journal, listFolder, named, type PrivateFolder } from '../projects/index.ts'
 import { ifReachable } from '../projects/listing.ts'
+import { isSecretName } from '../projects/secret-files.ts'
 import { COARSE_TIME_MS } from '../projects/status.ts'
 import type { Snapshot } from '../snapshots/snapshot.ts'
 import type { Stored } from '../snapshots/stored.ts'
@@ -140,7 +141,11 @@ export function hasChangedSince(file: string, time: number): boolean {
 }
 
 function isResult(file: string): boolean {
-  return !isPrivateName(basename(file)) && !isInCache(file)
+  return !isPrivateName(basename(file)) && !dirname(file).split('/').some(isLoginFolder) && !isInCache(file)
+}
+
+function isLoginFolder(name: string): boolean {
+  return name.startsWith('.') && isSecretName(name)
 }
 
 /** Programs mark their caches with this file, as backup tools expect. */

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import gradmesh_engine
+from gradmesh_engine.compat.landlock import can_confine
 
 EARLIER = {"log.csv": "header\n1\n", "model.pt": "finished", "epoch/best.pt": "best", "epoch/deep/last.pt": "last"}
 START = """
@@ -65,11 +66,17 @@ def run(folder, code, role, since=0.0):
     """Returns what the code prints, and what the real folder then has."""
     shutil.rmtree(folder / "place", ignore_errors=True)
     place = folder / "place"
-    for name, text in {"project/train.py": "", "job/work/journal": "", **{f"out/{name}": text for name, text in EARLIER.items()}}.items():
+    for name, text in {
+        "project/train.py": START + code,
+        "home/.profile": "",
+        "job/work/journal": "",
+        **{f"out/{name}": text for name, text in EARLIER.items()},
+    }.items():
         (place / name).parent.mkdir(parents=True, exist_ok=True)
         (place / name).write_text(text)
     env = os.environ | {"PYTHONPATH": str(Path(gradmesh_engine.__file__).parents[1]), "TMPDIR": str(place / "job")}
-    command = [sys.executable, "-c", START + code, str(place / "out"), role, str(since)]
+    env["HOME"] = str(place / "home")
+    command = [sys.executable, "train.py", str(place / "out"), role, str(since)]
     return subprocess.check_output(command, cwd=place / "project", env=env, text=True), content_of(place / "out")
 
 
@@ -202,6 +209,68 @@ PROGRAMS = [
 @pytest.mark.parametrize("code", PROGRAMS)
 def test_the_program_of_a_follower_changes_only_what_its_script_sees(tmp_path, code):
     assert run(tmp_path, f"{code}\nshow()", "follower") == (run(tmp_path, f"{code}\nshow()", "plain")[0], encoded(EARLIER))
+
+
+OF_TRIALS = [
+    *PROGRAMS,
+    "os.system(f'gzip -n {out}/log.csv'); assert (out / 'log.csv.gz').exists()",
+    "os.system(f'mkdir -p {out}/a/b && cp {out}/log.csv {out}/a/b/'); assert (out / 'a').exists()",
+    "(out / 'new').write_text('new'); subprocess.check_call(['cp', out / 'new', out / 'model.pt'])",
+    "os.chdir(out); os.system('echo new > model.pt'); subprocess.check_call(['mv', 'log.csv', 'epoch'])",
+    "print(subprocess.check_output(['sed', '/header/d', out / 'log.csv']))",
+    "subprocess.check_call(['cp', out / 'log.csv', out / 'model.pt'], preexec_fn=os.setsid)",
+    "print(os.system('exit 3'))\ntry: subprocess.run(['absent'])\nexcept FileNotFoundError: print('absent')",
+]
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+@pytest.mark.parametrize("code", OF_TRIALS)
+def test_the_program_of_a_trial_changes_no_earlier_file(tmp_path, code, is_named):
+    forget = "" if is_named else "writes.outside.named.clear()"
+    assert run(tmp_path, f"{forget}\n{code}\nshow()", "trial", time.time() + 3600) == (
+        run(tmp_path, f"{code}\nshow()", "plain")[0],
+        encoded(EARLIER),
+    )
+
+
+@pytest.mark.skipif(not can_confine(), reason="needs Landlock")
+def test_the_program_of_a_trial_replaces_a_large_file_and_adds_to_a_large_folder_in_private(tmp_path):
+    code = """
+main("truncate -s 65M model.pt")
+subprocess.check_call(["cp", out / "log.csv", out / "model.pt"])
+main("truncate -s 65M epoch/best.pt")
+subprocess.check_call(f"cp {out}/log.csv {out}/epoch/", shell=True)
+print((out / "model.pt").read_text() + (out / "epoch/log.csv").read_text())
+"""
+    output, files = run(tmp_path, code, "trial", time.time() + 3600)
+    assert output == 2 * EARLIER["log.csv"] + "\n"
+    assert files.keys() == EARLIER.keys() and len(files["model.pt"]) == 65 * 2**20
+
+
+@pytest.mark.skipif(not can_confine(), reason="needs Landlock")
+def test_the_program_of_a_trial_cannot_change_a_place_that_its_command_does_not_name(tmp_path):
+    code = """
+os.environ["OUT"] = str(out)
+for command in ("echo new > $OUT/model.pt", "rm $OUT/log.csv", "mkdir $OUT/new", "echo new > $TMPDIR/a > ~/.profile > /dev/null"):
+    print(os.system(command) == 0, subprocess.call(command, shell=True) == 0)
+main("echo -n free > log.csv")
+"""
+    assert run(tmp_path, code, "trial") == (3 * "False False\n" + "True True\n", encoded(EARLIER | {"log.csv": "free"}))
+
+
+@pytest.mark.parametrize("role", ["trial", "follower"])
+def test_hidden_results_stay_private_and_settings_do_not(tmp_path, role):
+    private = ["out/.exp/log.csv", "out/.log", "other/.exp/log.csv", "home/.exp/log.csv"]
+    shared = ["out/.cache/a.csv", "out/.lock", "home/.marks", "home/.library/settings.json", "home/.cache/a.csv"]
+    code = f"""
+main("mkdir ../other")
+for name in {private + shared}:
+    (out.parent / name).parent.mkdir(parents=True, exist_ok=True)
+    (out.parent / name).write_text(name)
+    assert (out.parent / name).read_text() == name
+"""
+    run(tmp_path, code, role)
+    assert [name for name in private + shared if (tmp_path / "place" / name).exists()] == shared
 
 
 def test_a_follower_sees_later_changes_to_what_its_program_has_only_read(tmp_path):

@@ -7,13 +7,16 @@ import contextlib
 import functools
 import io
 import os
+import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from types import ModuleType
-from typing import IO, Any, Protocol
+from typing import IO, Any, NamedTuple, Protocol
 
+from ..user_code import caller_of
 from .folders import BuiltIn, replace_in_os
+from .landlock import in_new_thread
 from .writers import after_import, redirect_native_opens
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
@@ -24,6 +27,13 @@ _CHANGING = ["truncate", "chmod", "chown", "utime", "setxattr"]
 _OF_CONNECT = ("timeout", "detect_types", "isolation_level", "check_same_thread", "factory", "cached_statements", "uri")
 # These modules keep a reference of their own to `open`.
 _COPIES_OF_OPEN = {"tarfile": "bltn_open", "bz2": "_builtin_open"}
+
+
+class Launch(NamedTuple):
+    words: list[str]
+    cwd: str | None
+    # Restricts the thread that calls it, and so the program that this starts.
+    confine: Callable[[], None] | None
 
 
 class Redirection(Protocol):
@@ -40,8 +50,8 @@ class Redirection(Protocol):
     def connect(self, path: str, options: dict[str, Any]) -> Any:
         """Returns a connection of sqlite3, or None if an ordinary one will do."""
 
-    def for_program(self, words: list[str], cwd: str | None) -> contextlib.AbstractContextManager[tuple[list[str], str | None]]:
-        """Returns a block for a program's whole run, which gives its words and its working directory."""
+    def for_program(self, words: list[str], cwd: str | None, is_users: bool) -> contextlib.AbstractContextManager[Launch]:
+        """Returns a block for a program's whole run. `is_users` says whether the user's own code starts it."""
 
     def for_folder(self, path: str) -> str | None:
         """Returns where to make a folder, or None if there is no need."""
@@ -192,17 +202,25 @@ class _Patches:
         return original(database, *args, **options) if connection is None else connection
 
     def system(self, original: Callable[..., Any], command: Any) -> Any:
-        with self._to.for_program([os.fsdecode(command)], None) as (own, _):
-            return original(own[0])
+        with self._to.for_program([os.fsdecode(command)], None, _is_called_by_user()) as (own, cwd, confine):
+            call = functools.partial(original, own[0] if cwd is None else f"cd {shlex.quote(cwd)} || exit\n{own[0]}")
+            return call() if confine is None else in_new_thread(confine, call)
 
     def start(self, original: Callable[..., Any], process: Any, args: Any, *rest: Any, **options: Any) -> None:
         is_text = isinstance(args, (str, bytes, os.PathLike))
         words = [os.fsdecode(word) for word in ([args] if is_text else args)]
         cwd = options.get("cwd") and os.fsdecode(options["cwd"])
         with contextlib.ExitStack() as run:
-            own, own_cwd = run.enter_context(self._to.for_program(words, cwd))
+            own, own_cwd, confine = run.enter_context(self._to.for_program(words, cwd, _is_called_by_user()))
             given = args if own == words and isinstance(args, (list, tuple)) else own[0] if is_text else own
-            original(process, given, *rest, **(options if own_cwd == cwd else options | {"cwd": own_cwd}))
+            call = functools.partial(original, process, given, *rest, **(options if own_cwd == cwd else options | {"cwd": own_cwd}))
+            if confine is None:
+                call()
+            elif prepare := options.get("preexec_fn"):
+                # That function may ask for a signal at the end of the thread that has started the program.
+                call(preexec_fn=lambda: (confine(), prepare()))
+            else:
+                in_new_thread(confine, call)
             self._programs[process.pid] = run.pop_all()
 
     def wait(self, original: Callable[..., Any], process: Any, *args: Any, **options: Any) -> Any:
@@ -210,6 +228,11 @@ class _Patches:
         if code is not None and (run := self._programs.pop(process.pid, None)):
             run.close()
         return code
+
+
+def _is_called_by_user() -> bool:
+    """Call it in a patch. The frames of that and of its wrapper are skipped."""
+    return caller_of(sys._getframe(2).f_back) == "user"
 
 
 def _method(patch: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:

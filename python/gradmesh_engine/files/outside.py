@@ -10,12 +10,19 @@ import sys
 import time
 from collections.abc import Sequence
 
+from ..user_code import is_users_save
+from .audit import own_work
 from .journal import Journal
 from .logs import OutsideLogs
 
 _LIBRARY_VARIABLE = re.compile("_HOME$|CACHE|^GRADMESH_")
 # Hugging Face's cache may be in any folder, and native code reads it.
 _HUB_CACHE = re.compile("/(models|datasets)--")
+# These hidden names are no results in any folder: caches, repositories, locks, and the files of NFS and of gradmesh.
+_HIDDEN_ANYWHERE = re.compile(r"/\.(cache|git|locks|([^/]*[._-])?lock|nfs[^/]*|gradmesh[^/]*)(/|$)")
+# The standard folders of programs in the home folder.
+_OF_PROGRAMS = (".config", ".local")
+_RESULT_SUFFIXES = (".csv", ".tsv", ".jsonl", ".txt", ".log", ".pt", ".pth", ".ckpt", ".safetensors", ".npy", ".npz", ".pkl", ".png")
 
 
 class OutsideWrites:
@@ -30,6 +37,9 @@ class OutsideWrites:
         # The paths that the script has written since it began its steps.
         self._written: set[str] = set()
         self._temporary = as_prefix(os.environ.get("TMPDIR", "/tmp"))
+        self._home = as_prefix(os.path.expanduser("~"))
+        # The results that the user's own code has saved in hidden folders of the home folder.
+        self._hidden_results: set[str] = set()
         # The node's state folder has `jobs/JOB` and `projects/NAME`.
         jobs = os.path.dirname(journal.job_folder)
         state = os.path.dirname(jobs) if os.path.basename(jobs) == "jobs" else journal.job_folder
@@ -85,6 +95,14 @@ class OutsideWrites:
         """Whether only the main trainer may change a real path. Caches and temporary files are each machine's own."""
         return not path.startswith(self._of_node) and not _HUB_CACHE.search(path) and self._may_be_result(path)
 
+    def exempt_places(self) -> list[str]:
+        """Returns the files and folders that a trial's programs may change."""
+        places = [sys.prefix, *_library_folders(), *_hidden_entries_of(self._home)]
+        # A variable may name a folder that also has the script's results.
+        results = (self._home, *self.named)
+        places = [place for place in places if not any(other.startswith(as_prefix(place)) for other in results)]
+        return [*self._of_node, self._journal.folder, self._temporary, "/proc", *places]
+
     def temporary_entry_of(self, path: str) -> str | None:
         """Returns the file or folder at the top of the job's temporary folder that has a real path."""
         name = path.removeprefix(self._temporary).partition(os.sep)[0]
@@ -101,21 +119,51 @@ class OutsideWrites:
         leads_to_place = any(other.startswith(path + os.sep) for other in self.named)
         if place is None and (leads_to_place or self._belongs_to_library(path)):
             return False
-        # Libraries keep their caches and settings in hidden folders.
-        top = self._journal.root if is_private else os.path.dirname(self._journal.folder)
-        return "/." not in path.removeprefix(top if place is None else place[:-1])
+        if place is not None:
+            return not _HIDDEN_ANYWHERE.search(path, len(place) - 1) and ("/." in place or not self._is_setting(path))
+        if not is_private and path.startswith(self._of_node):
+            return "/." not in path.removeprefix(os.path.dirname(self._journal.folder))
+        known = path.removeprefix(self._journal.root)
+        return not _HIDDEN_ANYWHERE.search(known) and not self._is_setting(known)
+
+    def _is_setting(self, path: str) -> bool:
+        """Libraries keep their caches and settings under hidden names in the home folder, and their locks under such names in /tmp."""
+        if not path.startswith(self._home + "."):
+            return path.startswith("/tmp/.") and path.count(os.sep) == 2
+        top, _, inner = path.removeprefix(self._home).partition(os.sep)
+        if top not in _OF_PROGRAMS and inner.endswith(_RESULT_SUFFIXES) and is_users_save(sys._getframe()):
+            self._hidden_results.add(path)
+        return path not in self._hidden_results
 
     def _belongs_to_library(self, path: str) -> bool:
         """Variables such as `HF_HOME` and `TRITON_CACHE_DIR` move a cache out of its hidden folder, and gradmesh's name its own."""
-        folders = [os.environ.get(name, "") for name in os.environ if _LIBRARY_VARIABLE.search(name)]
-        prefixes = _prefixes_of(*folders, os.path.join(sys.prefix, "lib"))
+        prefixes = _prefixes_of(*_library_folders(), os.path.join(sys.prefix, "lib")) + _moved_settings_of(self._home)
         return os.path.join(path.removeprefix(self._journal.root), "").startswith(prefixes)
+
+
+def _library_folders() -> list[str]:
+    return list(filter(os.path.isabs, (os.environ.get(name, "") for name in os.environ if _LIBRARY_VARIABLE.search(name))))
+
+
+def _hidden_entries_of(home: str) -> list[str]:
+    try:
+        return [home + name for name in os.listdir(home) if name.startswith(".")]
+    except OSError:
+        return []
+
+
+@functools.cache
+def _moved_settings_of(home: str) -> tuple[str, ...]:
+    """Returns the hidden folders to which links such as `~/.triton` lead, as they often do where the home folder is small."""
+    with own_work():
+        targets = [as_prefix(entry) for entry in _hidden_entries_of(home) if os.path.islink(entry)]
+    return tuple(target for target in targets if "/." in target)
 
 
 @functools.lru_cache(maxsize=1)
 def _prefixes_of(*folders: str) -> tuple[str, ...]:
     """Resolving these for each write would take much longer than the write."""
-    return tuple(as_prefix(folder) for folder in folders if os.path.isabs(folder))
+    return tuple(as_prefix(folder) for folder in folders)
 
 
 def as_prefix(folder: str) -> str:

@@ -28,10 +28,11 @@ import weakref
 from collections.abc import Iterator, Sequence
 from typing import IO, TYPE_CHECKING, Any
 
-from ..compat.redirection import redirect_through
+from ..compat.landlock import can_confine, confine
+from ..compat.redirection import Launch, redirect_through
 from .audit import is_own_work, own_work
 from .borrowed import BORROWED
-from .commands import with_paths
+from .commands import Use, with_paths
 from .outside import OutsideWrites
 from .running import Program, RunningPrograms, version_of
 
@@ -163,22 +164,39 @@ class Overlay:
             return connection
 
     @contextlib.contextmanager
-    def for_program(self, words: list[str], cwd: str | None) -> Iterator[tuple[list[str], str | None]]:
-        """Gives a program private copies of the job's places that its command names, and of all that it is to remove."""
+    def for_program(self, words: list[str], cwd: str | None, is_users: bool) -> Iterator[Launch]:
+        """Gives a program private copies of the job's places that its command names, and of all that it is to remove.
+
+        In a trial, it also gets copies of the user's earlier files, and the kernel keeps one of the user's from changing any others.
+        """
+        is_confined = self.is_trial and is_users and can_confine()
         program = Program()
 
-        def locate(path: str, removes: bool) -> str | None:
+        def locate(path: str, use: Use) -> str | None:
+            removes = use == "removes"
             real = self._resolve(os.path.join(cwd or os.curdir, path), follows=not removes or path.endswith(os.sep))
-            if not (self._must_lend(real, removes) and self._lend(real, program, may_link=removes)):
+            if self.is_trial and not removes:
+                is_lent = self._must_lend_in_trial(real, use, is_users) and self._lend_in_trial(real, use, program, is_confined)
+            else:
+                is_lent = (self._must_lend(real, removes) or (self.is_trial and self._find(real) != real)) and self._lend(
+                    real, program, may_link=removes
+                )
+            if not is_lent:
                 return None
             program.named.append(real)
             return self._folder + real
 
         with own_work():
-            command = with_paths(words, locate), cwd and (locate(os.curdir, False) or cwd)
+            try:
+                own_words = with_paths(words, locate)
+                own_cwd = (locate(os.curdir, "names") or cwd) if cwd or self.is_trial else cwd
+            except OSError:
+                self._running.all.append(program)
+                self._take_back(program)
+                raise
         self._running.all.append(program)
         try:
-            yield command
+            yield Launch(own_words, own_cwd, self._confine if is_confined else None)
         finally:
             # The script need not wait for its program.
             if not sys.is_finalizing():
@@ -285,7 +303,7 @@ class Overlay:
 
     def keep_named(self, text: str) -> None:
         """Makes the new files and folders real that a command names, because another program does not see the overlay."""
-        if self._names and self.is_open:
+        if self._names and self.is_open and not self.is_trial:
             text = re.sub(re.escape(self._folder) + r"\S*", "", text)
             with own_work():
                 self._move_out([(own, real) for own, real in self._changes() if real in text and not os.path.lexists(real)])
@@ -403,7 +421,33 @@ class Overlay:
         is_known = os.path.join(real, "").startswith((*self._outside.named, *(os.path.join(path, "") for path in self._made)))
         return is_known and (self._is_of_job(real) or (not os.path.lexists(real) and self._is_of_job(os.path.dirname(real))))
 
-    def _lend(self, real: str, program: Program, may_link: bool) -> bool:
+    def _must_lend_in_trial(self, real: str, use: Use, is_users: bool) -> bool:
+        if self._find(real) != real:
+            return True
+        is_known = os.path.join(real, "").startswith((*self._outside.named, *(os.path.join(path, "") for path in self._made)))
+        if use == "runs" or not self._outside.counts(real) or not (is_known or is_users or use == "writes"):
+            return False
+        if os.path.lexists(real):
+            # A program may need the files beside it.
+            return os.path.isdir(real) or (os.path.isfile(real) and (use == "writes" or not os.access(real, os.X_OK)))
+        # A word such as sed's `/loss/d` only looks like a path.
+        return is_known or use == "writes" or os.path.isdir(self._find(os.sep + real.split(os.sep)[1]))
+
+    def _lend_in_trial(self, real: str, use: Use, program: Program, is_confined: bool) -> bool:
+        """Large data that a command only names stays where it is."""
+        limit = _MAX_UPDATED_BYTES if use == "writes" and os.path.isfile(real) else _MAX_COPIED_BYTES
+        is_lent = self._lend(real, program, may_link=False, max_bytes=limit)
+        if is_lent or use != "writes":
+            return is_lent
+        if not is_confined:
+            raise PermissionError(errno.EACCES, "a program would change this place, which is too large for a private copy", real)
+        return self._lend(real, program, may_link=True)
+
+    def _confine(self) -> None:
+        with own_work():
+            confine(self._outside.exempt_places())
+
+    def _lend(self, real: str, program: Program, may_link: bool, max_bytes: int = _MAX_COPIED_BYTES) -> bool:
         """Completes the private version of a path. With `may_link`, links stand for what is too much to copy. Returns whether it has."""
         paths = [real] if os.path.lexists(self._find(real)) else []
         opened = set()
@@ -412,7 +456,7 @@ class Overlay:
                 opened.add(path)
                 paths += [os.path.join(path, entry.name) for entry in self._entries(path)]
         missing = [path for path in paths if self._find(path) == path]
-        is_small = len(paths) <= _MAX_LENT_ENTRIES and sum(os.lstat(path).st_size for path in missing) <= _MAX_COPIED_BYTES
+        is_small = len(paths) <= _MAX_LENT_ENTRIES and sum(os.lstat(path).st_size for path in missing) <= max_bytes
         if not (is_small or may_link):
             return False
         os.makedirs(os.path.dirname(self._prepare(real)), exist_ok=True)
@@ -445,6 +489,14 @@ class Overlay:
                 self._names.update(os.listdir(own))
             elif version_of(own) == version and not self._running.has_lent(real):
                 os.remove(own)
+        # A program such as `gzip` writes beside the file that it is given, and `mkdir -p` above it.
+        for folder in {
+            os.path.dirname(real) for real in program.named if self.is_trial and _is_folder(self._folder + os.path.dirname(real))
+        }:
+            self._names.update(
+                os.listdir(self._folder + folder), [name for name in folder.split(os.sep) if name and not os.path.exists(folder)]
+            )
+            self._outside.add_private(self._folder + folder)
 
     def _counts(self, real: str, flags: int) -> bool:
         if not self._outside.counts(real):

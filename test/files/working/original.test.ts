@@ -295,9 +295,14 @@ t.test("a link among the results at a named place reaches the run's folder", asy
   working.journal.add('named', join(root, 'named'), Date.now())
   write(root, 'named/model', 'weights')
   symlinkSync('model', join(root, 'named/latest'))
+  for (const path of ['named/.exp/log.csv', 'named/.aws/credentials']) {
+    write(root, path, 'text')
+    working.journal.add('named', join(root, path), Date.now())
+  }
   await working.save()
   await fetch()
   const copy = join(out, 'outside-files', root, 'named')
+  t.same(readdirSync(copy), ['.exp', 'latest', 'model'], 'a hidden folder comes along, unless it has a login')
   t.equal(realpathSync(join(copy, 'latest')), join(copy, 'model'))
 })
 

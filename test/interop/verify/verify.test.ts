@@ -54,6 +54,18 @@ t.test('negatives.py passes with job.all_gather, and without it because the trai
   }
 })
 
+t.test("a script's programs change nothing outside the project, and no message names a deleted folder", { skip }, async t => {
+  // The cluster's folder is XDG_STATE_HOME, which counts as a library's.
+  const disk = t.testdir({ 'model.pt': 'finished' })
+  const start = `import os\nassert os.system("cp warmup.py ${disk}/model.pt && echo header > ${disk}/log.txt") == 0\n`
+  for (const name of ['warmup.py', 'warmup_original.py'])
+    writeFileSync(join(project, `shell_${name}`), start + readFileSync(join(project, name), 'utf8'))
+  const result = await verify('shell_warmup.py', '--original', 'shell_warmup_original.py')
+  t.match(result, { code: 0, isClean: true }, result.output)
+  t.notMatch(result.output, /outside-files/)
+  t.same([readdirSync(disk), readFileSync(join(disk, 'model.pt'), 'utf8')], [['model.pt'], 'finished'])
+})
+
 t.test('a port is compared with its original', { skip }, async t => {
   const args = ['warmup.py', '--original', 'warmup_original.py']
   const wrong = await verify('--json', ...args, '--', 'summed')

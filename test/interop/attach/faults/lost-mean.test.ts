@@ -13,7 +13,7 @@ t.test('a job that loses a trainer in job.mean repeats its steps, and ends like 
   const cluster = await Cluster.create(t, { fullSpeed: true })
   await cluster.join('a', ['--cpus', '2', '--python', python])
   const at = (name: string) => join(cluster.folder, name)
-  const marker = at('markers/.die')
+  const marker = at('markers/.die.lock')
   mkdirSync(at('markers'))
   writeFileSync(marker, '')
   const flags = ['--node', at('a'), '--trainers', '2', '--checkpoint-every', '4', '--out', at('run')]
