@@ -53,6 +53,7 @@ torch.save([model.state_dict(), kept], "weights.pt")
 INSIDE = "F.cross_entropy(logits.flatten(0, 1), labels.flatten())"
 DEFAULTS = {"padding": "mask == 0", "output": "pooled", "loss": "(out * torch.rand(8, 8)).sum()", "during": "", "after": "", "left": False}
 WITH_LOGITS = {"output": f"{INSIDE}, logits", "loss": "out[0]"}
+FREEZE = "model.ballast.requires_grad_(False)"
 # Each has its edits, and the number of its eight calls that are trimmed.
 PADDED = {
     "pooled": ({}, 8),
@@ -60,6 +61,7 @@ PADDED = {
     "loss outside": ({"output": "logits", "loss": "F.cross_entropy(out.transpose(1, 2), labels)"}, 8),
     "mean outside": ({"output": "h", "loss": "((out * mask[..., None]).sum(1) / lengths).square().sum()"}, 8),
     "one position": ({"output": "h", "loss": "F.linear(out[:, 0 if mask[:, 0].all() else -1], model.head.weight).std()"}, 8),
+    "mostly frozen": ({"output": "h", "loss": "(out * mask[..., None]).square().mean()", "during": FREEZE}, 8),
     "late read": (WITH_LOGITS | {"after": "if step == 4: kept.append(out[1].detach().clone()); print(out[1].std().item())"}, 5),
     "late gradient": (WITH_LOGITS | {"loss": "out[0] + (out[1].square().mean() if step == 4 else 0)"}, 5),
     "late write": ({"output": "h", "loss": "(out.mul_(2) if step == 4 else out).masked_fill(mask[..., None] == 0, 0).sum() / 99"}, 5),
@@ -76,6 +78,37 @@ PADDED = {
 def test_padding_is_left_out_only_where_it_has_no_effect(tmp_path, name, left, trainers, schedule):
     edits, trimmed = PADDED[name]
     result = compare(tmp_path, TEXTS.format(**DEFAULTS | edits | {"left": left}), trainers, schedule=schedule)
+    assert (result.lines, result.whole, result.trimmed) == ([], {}, trimmed)
+
+
+DECODER = """
+import transformers
+sizes = dict(vocab_size=50, n_embd=16, n_layer=1, n_head=2, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0, bos_token_id=0, eos_token_id=0)
+model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes)).train()
+model.loss_type = "ForCausalLM"
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in range(8):
+    lengths = torch.randint(2, 14, (8, 1)).index_fill_(0, torch.randint(8, (1,)), 64)
+    mask = (torch.arange(64) < lengths).long().flip([1] if {left} else [])
+    ids = torch.randint(1, 50, (8, 64)) * mask
+    loss = model(input_ids=ids, attention_mask=mask, labels=ids.masked_fill(mask == 0, -100){more}).loss
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    print(loss.item())
+torch.save(model.state_dict(), "weights.pt")
+"""
+
+
+@pytest.mark.parametrize(
+    ("left", "more", "trimmed"),
+    [(False, "", 8), (False, ", use_cache=False", 8), (True, "", 0), (True, ", position_ids=(mask.cumsum(1) - 1).clamp(min=0)", 8)],
+    ids=["right", "without a cache", "positions that count the padding", "left"],
+)
+def test_the_padding_of_a_decoder_of_transformers_is_left_out(tmp_path, left, more, trimmed):
+    pytest.importorskip("transformers.models.gpt2.modeling_gpt2")
+    # The library computes its loss in float32.
+    result = compare(tmp_path, DECODER.format(left=left, more=more), tolerance=1e-5)
     assert (result.lines, result.whole, result.trimmed) == ([], {}, trimmed)
 
 

@@ -197,7 +197,10 @@ class Trace(DispatchMode):
         factors, numbers = len(self.factors), len(self.numbers)
         self._read_arguments(args, tensors, words)
         self._read_arguments(kwargs.values(), tensors, words)
-        self.factors += [number for number in self.numbers[numbers:] if kind.is_pointwise or type(number) is float]
+        # transformers compares the sum of a mask with its size, to see whether it has any padding.
+        compares_count = kind.name == "eq" and not any(tensor.ndim or tensor.is_floating_point() for tensor in tensors)
+        has_factors = kind.is_pointwise and not compares_count
+        self.factors += [number for number in self.numbers[numbers:] if has_factors or type(number) is float]
         self.uses.note(kind.name, tensors, kwargs)
         changes_buffer = kind.is_mutable and self._before_writing(written_tensors(operator, args, kwargs))
         if self._outdated and not self._outdated.isdisjoint(map(storage_address, tensors)):

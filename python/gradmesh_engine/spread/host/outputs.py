@@ -23,6 +23,9 @@ from .padded import Known, PaddedValues, Places, join_padded
 from .repeats import Repeats
 from .rules import Agreement
 
+# With this many weights for each value of a position, computing padding costs more than fetching an output, as it does for hidden states.
+_WEIGHTS_PER_VALUE = 10_000
+
 
 class Outputs:
     def __init__(self, call: DividedCall, agreement: Agreement, deferral: Deferral, note_padding_read: Callable[[], None]) -> None:
@@ -146,9 +149,9 @@ class Outputs:
         shards = [(remote.shards[place], part.shape) for remote, part in zip(call.remotes, parts[1:], strict=False)]
         for remote in call.remotes:
             remote.shards[place].recipe = call.recipe(functools.partial(repeats.output, remote, place))
-        is_large = 2 * math.prod(shape) * own.element_size() > sum(
-            load.bucket.size for load in call.shipment.loads if load.bucket.is_trained()
-        )
+        size, buckets = math.prod(shape) * own.element_size(), [load.bucket for load in call.shipment.loads]
+        is_wide = _WEIGHTS_PER_VALUE * size > len(trim.order) * trim.width * sum(bucket.size for bucket in buckets)
+        is_large = is_wide and 2 * size > sum(bucket.size for bucket in buckets if bucket.is_trained())
 
         @functools.cache
         def known() -> Known | None:
