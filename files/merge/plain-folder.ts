@@ -1,14 +1,15 @@
 import { mkdir, open, realpath } from 'node:fs/promises'
-import { join } from 'node:path'
+import { basename, join } from 'node:path'
 import { NotFoundError } from '../../common/index.ts'
 import type { Status } from '../projects/entry.ts'
-import { type Entry, entryAt, isSameVersion, listFolder } from '../projects/index.ts'
+import { type Entry, entryAt, isSameVersion, isSecretName, listFolder } from '../projects/index.ts'
 import { statusOf } from '../projects/status.ts'
 import { commonBytes } from '../snapshots/compare.ts'
 import { isLog } from '../snapshots/logs.ts'
 import { openForWriting } from '../snapshots/open-files.ts'
 import { placeFile } from '../snapshots/place.ts'
 import { Snapshot } from '../snapshots/snapshot.ts'
+import { SecretResults } from '../working/secret-results.ts'
 import { withFolderTimes } from './folder-times.ts'
 import { byPath, changedPaths } from './listings-core.ts'
 import { type JobFiles, merge, removeEntry, type Target } from './merge.ts'
@@ -27,9 +28,14 @@ export class PlainFolder {
   #last: FolderState = { entries: [], open: [] }
   /** What the last scan has found, so that the next reads only the files that may have changed. */
   #statuses = new Map<string, Status>()
+  readonly #secrets = new SecretResults()
+  readonly #withheld = new Set<string>()
+  readonly #onSecret: (path: string) => void
 
-  constructor(path: string) {
+  /** @param onSecret - it is called once for each secret, which no listing has */
+  constructor(path: string, onSecret: (path: string) => void = () => {}) {
     this.path = path
+    this.#onSecret = onSecret
   }
 
   /** Makes the folder equal to an archive, or empties it. It writes only the files that differ. */
@@ -79,9 +85,14 @@ export class PlainFolder {
 
   async #list(): Promise<Status[]> {
     const statuses = new Map<string, Status>()
-    await listFolder(this.path, entry => {
-      statuses.set(entry.path, this.#statusOf(entry))
-      return true
+    await listFolder(this.path, async entry => {
+      const isSecret = isSecretName(basename(entry.path)) || (await this.#secrets.has(join(this.path, entry.path), entry))
+      if (!isSecret) statuses.set(entry.path, this.#statusOf(entry))
+      else if (!this.#withheld.has(entry.path)) {
+        this.#withheld.add(entry.path)
+        this.#onSecret(entry.path)
+      }
+      return !isSecret
     })
     this.#statuses = statuses
     return Array.from(statuses.values(), listed)

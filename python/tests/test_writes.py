@@ -308,11 +308,14 @@ writes = Writes("job/work/journal", ["project"], [])
 writes.install()
 os.mkdir("kernels")
 os.mkdir("kernels-report")
+os.mkdir("models")
+os.mkdir("results")
 print(*map(os.path.basename, writes.journal.paths("outside")))
 """
     folders = {"PYTHONPATH": STARTUP.parents[1], "TMPDIR": tmp_path / "temporary", "TORCHINDUCTOR_CACHE_DIR": tmp_path / "kernels"}
+    folders |= {"TORCH_HOME": tmp_path / "models", "PROJECT_HOME": tmp_path / "results"}
     noted = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=os.environ | folders, text=True)
-    assert noted.split() == ["kernels-report"]
+    assert sorted(noted.split()) == ["kernels-report", "results"]
 
 
 def test_the_journal_has_what_the_script_removes_and_what_it_misses(tmp_path):

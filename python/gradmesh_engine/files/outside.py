@@ -15,7 +15,8 @@ from .audit import own_work
 from .journal import Journal
 from .logs import OutsideLogs
 
-_LIBRARY_VARIABLE = re.compile("_HOME$|CACHE|^GRADMESH_")
+# A name such as `PROJECT_HOME` may be the user's own, and lead to results.
+_LIBRARY_VARIABLE = re.compile(r"^(XDG_\w+|HF\w*|\w*TORCH\w*|\w*TRANSFORMERS|KERAS|TRITON|PYG|CUDA|ROCM|JAVA)_HOME$|CACHE|^GRADMESH_")
 # Hugging Face's cache may be in any folder, and native code reads it.
 _HUB_CACHE = re.compile("/(models|datasets)--")
 # These hidden names are no results in any folder: caches, repositories, locks, and the files of NFS and of gradmesh.

@@ -99,6 +99,17 @@ t.test("a checkpoint folder gets the other nodes' files, and keeps its logs and 
   t.notOk(existsSync(join(own.path, 'old')))
 })
 
+t.test('a checkpoint folder leaves out secrets, and names each once', async t => {
+  const folder = t.testdir({ code: { '.env': 'KEY=1', token: `hf_${'a'.repeat(34)}`, 'train.py': '' }, 'last.pt': 'weights' })
+  const named: string[] = []
+  const own = new PlainFolder(folder, path => named.push(path))
+  await own.scan()
+  const paths = (await own.scan()).entries.map(({ path }) => path)
+  t.same(paths, ['code', 'code/train.py', 'last.pt'])
+  t.same(named, ['code/.env', 'code/token'])
+  await t.rejects(own.read('code/.env', 0, 5), /is not in the checkpoint folder/)
+})
+
 t.test('a checkpoint folder notices a change that keeps the size and the time', async t => {
   const own = new PlainFolder(t.testdir())
   const save = async (text: string) => {

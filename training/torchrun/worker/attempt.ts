@@ -54,6 +54,7 @@ export interface AttemptInit {
   output: ScriptOutput
   score: ScoreWatch
   onFullDisk(cause: string): void
+  onSecret(path: string): void
 }
 
 /** One rank's part in one start of the script. It carries out the calls of the leader. */
@@ -80,7 +81,7 @@ export class Attempt {
     this.id = init.id
     this.generation = init.generation
     this.leader = init.ranks[0]!
-    this.#folder = new PlainFolder(join(init.worker.folder, CHECKPOINT_FOLDER))
+    this.#folder = new PlainFolder(join(init.worker.folder, CHECKPOINT_FOLDER), init.onSecret)
   }
 
   get isRunning(): boolean {

@@ -145,7 +145,8 @@ export class Worker extends Notices {
         locate,
         output: this.#output,
         score: this.#score,
-        onFullDisk: cause => this.#leaveForRoom(cause)
+        onFullDisk: cause => this.#leaveForRoom(cause),
+        onSecret: path => this.#log('warn', [`${path} in the checkpoint folder has a secret, so it is left out of the job's results`])
       })
       this.#attempt = attempt
       const snapshots = await this.node.call('checkpoints', { job })
