@@ -20,12 +20,15 @@ _PR_SET_NO_NEW_PRIVS = 38
 _WRITE_FILE, _TRUNCATE = 1 << 1, 1 << 14
 # The rights to remove, make and move a folder's entries.
 _OF_FOLDERS = sum(1 << bit for bit in range(4, 14))
-_libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
+
+
+@functools.cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)
 
 
 def _call(number: int, *arguments: int | bytes | None) -> int:
-    assert _libc is not None
-    result = int(_libc.syscall(*(ctypes.c_long(value) if isinstance(value, int) else value for value in (number, *arguments))))
+    result = int(_libc().syscall(*(ctypes.c_long(value) if isinstance(value, int) else value for value in (number, *arguments))))
     if result < 0:
         raise OSError(ctypes.get_errno(), f"Landlock: {os.strerror(ctypes.get_errno())}")
     return result
@@ -34,7 +37,7 @@ def _call(number: int, *arguments: int | bytes | None) -> int:
 @functools.cache
 def _version() -> int:
     try:
-        return 0 if _libc is None else _call(_CREATE_RULESET, None, 0, _GET_VERSION)
+        return _call(_CREATE_RULESET, None, 0, _GET_VERSION) if sys.platform == "linux" else 0
     except OSError:
         return 0
 
@@ -46,7 +49,6 @@ def can_confine() -> bool:
 
 def confine(places: Iterable[str]) -> None:
     """Restricts the calling thread for good, to those of some files and folders that exist."""
-    assert _libc is not None
     of_files = _WRITE_FILE | (_TRUNCATE if _version() >= 3 else 0)
     with contextlib.ExitStack() as descriptors:
         ruleset = _call(_CREATE_RULESET, struct.pack("=Q", of_files | _OF_FOLDERS), 8, 0)
@@ -56,7 +58,7 @@ def confine(places: Iterable[str]) -> None:
             descriptors.callback(os.close, descriptor)
             rights = of_files | (_OF_FOLDERS if os.path.isdir(place) else 0)
             _call(_ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", rights, descriptor), 0)
-        _libc.prctl(_PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        _libc().prctl(_PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
         _call(_RESTRICT_SELF, ruleset, 0)
 
 
