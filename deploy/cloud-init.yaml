@@ -22,7 +22,7 @@ runcmd:
   - |
     set -eu
     # CHANGE: where the machine can download the wheel
-    wheel=https://files.example.org/gradmesh-0.9.0-py3-none-manylinux_2_28_x86_64.whl
+    wheel=https://files.example.org/gradmesh-0.10.0-py3-none-manylinux_2_28_x86_64.whl
     python3 -m venv /opt/gradmesh
     /opt/gradmesh/bin/pip install "$wheel"
     ln -s /opt/gradmesh/bin/mesh /usr/local/bin/mesh

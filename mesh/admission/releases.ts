@@ -1,7 +1,7 @@
 import { AdmissionError } from '../../common/index.ts'
 
 /** The release that this process names in the admission handshake, without its patch number. */
-export const RELEASE = '0.9.0'
+export const RELEASE = '0.10.0'
 /** The oldest release that may be in one mesh with this code. The newer side of a connection enforces that. */
 export const OLDEST_PEER = '0.9.0'
 
