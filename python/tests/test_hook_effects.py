@@ -2,12 +2,14 @@
 """What a hook does gives the whole `state_dict` of a stock run on two trainers, or the job names the difference."""
 
 import itertools
+import re
 
 import pytest
-from generated.runner import Schedule, compare
+from generated.results import first_difference
+from generated.runner import Schedule, compare, run_job
 from local_job import LocalJob
 from unchanged.case import CHURN, IGNORED, slow
-from unchanged.hook_effects import BATCH_HOOKS, CONTAINERS, EDITS, EFFECTS, hooks_of, script_editing, script_with
+from unchanged.hook_effects import BATCH_HOOKS, CONTAINERS, DRAWS, EDITS, EFFECTS, hooks_of, script_editing, script_with
 
 pytest.importorskip("transformers.trainer")
 pytest.importorskip("pytorch_lightning")
@@ -93,7 +95,17 @@ def rows():
 
 @slow
 @pytest.mark.parametrize(("program", "hooks", "effect", "accumulation"), list(rows()))
-def test_the_effect_of_each_hook_is_right_or_named(program, hooks, effect, accumulation, with_notes):
+def test_the_effect_of_each_hook_is_right_or_named(program, hooks, effect, accumulation, with_notes, tmp_path):
     script = script_with(program, hooks, effect, accumulation)
     outcome = compare(script, script, Schedule(), [CAUSES[effect]], IGNORED, 1e-4, forks_stock=False, adapts=True)
-    assert outcome.kind == "right" or (len(hooks) == 1 and outcome.is_acceptable), outcome
+    if effect in DRAWS and outcome.kind == "silent":
+        # A job has other random numbers than one process and says so, but they must not depend on its trainers.
+        assert re.search(CAUSES[effect], outcome.detail.partition("; ")[2]), outcome
+        if hooks == ["on_prediction_step"]:
+            # Like dropout, it draws for each trainer's own batches.
+            return
+        for trainers in (1, 2):
+            run_job(script, Schedule(trainers), tmp_path / str(trainers), adapts=True)
+        assert first_difference(tmp_path / "1", tmp_path / "2", 1e-4, IGNORED) is None
+    else:
+        assert outcome.kind == "right" or (len(hooks) == 1 and outcome.is_acceptable), outcome
