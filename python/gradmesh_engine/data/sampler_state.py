@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import itertools
+import re
 import sys
 import weakref
 from collections.abc import Iterable, Iterator
@@ -78,19 +79,19 @@ def _plain_attributes(sampler: Any) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """Returns integers in nested lists, and raises a TypeError for anything that holds other values."""
-    if isinstance(value, int):
+    """Returns numbers in nested lists, and raises a TypeError for anything that holds other values."""
+    if isinstance(value, int | float):
         return value
     if isinstance(value, list | dict):
         return [_plain(item) for item in (value.values() if isinstance(value, dict) else value)]
-    if "int" in str(getattr(value, "dtype", "")) and hasattr(value, "tolist") and value.ndim <= 1:
+    if re.search("int|float", str(getattr(value, "dtype", ""))) and hasattr(value, "tolist") and value.ndim <= 1:
         return value.tolist()
     raise TypeError(f"a sampler's state cannot hold a {type(value).__name__}")
 
 
 def _restored(current: Any, stored: Any) -> Any:
     """A container keeps its identity if it can, because the sampler's iterator may be using it."""
-    if isinstance(stored, int) or isinstance(current, int):
+    if isinstance(stored, int | float) or isinstance(current, int | float):
         return copy.deepcopy(stored)
     if isinstance(current, dict):
         current.update({key: _restored(current[key], item) for key, item in zip(current, stored, strict=False)})

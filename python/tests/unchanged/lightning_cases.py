@@ -277,6 +277,22 @@ train(Loading(), path, enable_checkpointing=False)
         """,
         schedule=RESUMED,
     ),
+    "a sampler that anneals floats": case(
+        """
+        class Moving(torch.utils.data.Sampler):
+            def __init__(self):
+                self.middle, self.scores = 0.3, torch.linspace(0, 1, 38)
+            def __len__(self):
+                return 24
+            def __iter__(self):
+                self.middle += 0.2
+                self.scores.mul_(7).frac_()
+                return iter((self.scores - self.middle).abs().argsort(stable=True)[:24].tolist())
+        Module.train_dataloader = lambda self: DataLoader(dataset, 8, sampler=Moving())
+        train()
+        """,
+        schedule=RESUMED,
+    ),
     "float64": case(
         """
         # In float32, no update would change a weight of this size.
