@@ -146,7 +146,7 @@ def submit(code, data=None, **settings):
     trainer = Trainer(code, **settings, findings=checked["findings"])
     for key in ("parameters", "statistics", "optimizerSize", "frozenSum"):
         assert checked[key] == trainer.description[key], f"the trainers would refuse the job, because '{key}' differs"
-    trainer.warnings, trainer.summary = "\n".join(checked["notes"]), "\n".join(checked["summary"])
+    trainer.warnings, trainer.summary = "\n".join(checked["notes"] + checked["differences"]), "\n".join(checked["summary"])
     return trainer
 
 

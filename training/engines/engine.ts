@@ -403,6 +403,10 @@ export interface EngineReport {
   readonly skipTrial: boolean
   /** Whether the model brings the optimizer that takes the steps, so that the job's is not used. */
   readonly usesOwnOptimizer: boolean
+  /** Why several trainers would not give the result of a plain loop. */
+  readonly differences?: string[] | undefined
+  /** The kind of the model's batch normalization, if the engine can synchronize it. */
+  readonly batchNorm?: 'plain' | 'synchronized' | undefined
   /** With `check`, for a split model: its sizes, and whether a GPU would hold the optimizer's state. */
   readonly measured?: { sizes: ModelSizes; isResident: boolean } | undefined
 }

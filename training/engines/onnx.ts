@@ -81,7 +81,8 @@ export const onnxEngine: EngineDefinition = {
         warnings,
         // A zoo model is built for the shape of the data, so only the indices that it looks up in a table can be wrong.
         skipTrial: sourceOf(spec.model) === undefined && !graph.nodes.some(node => node.op === 'Gather'),
-        usesOwnOptimizer: false
+        usesOwnOptimizer: false,
+        batchNorm: graph.states.size > 0 ? 'plain' : undefined
       },
       initialize(part, seed, into) {
         if (part === 'layout' && weights !== undefined) weights.initialize(seed, into)

@@ -105,7 +105,7 @@ export function checkBalance(spec: JobSpec): void {
   }
 }
 
-function batchNormConflictOf(spec: JobSpec): string | undefined {
+export function batchNormConflictOf(spec: JobSpec): string | undefined {
   const { strategy: name, strategyOptions = {} } = spec
   const strategy = strategyNamed(name)
   if (!strategy.synchronous || strategy.rounds) return `--strategy ${name}, in which each trainer takes steps with weights of its own`

@@ -27,11 +27,12 @@ import { loopOf } from '../spec/loop-owner.ts'
 import { type ResolvedSpec, samplesPerStep } from '../spec/spec.ts'
 import { replicasOf } from '../spec/split.ts'
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
+import { checkDifferences, synchronizeBatchNorm } from './cut-batches.ts'
 import { inspectData, usesOwnData } from './data.ts'
 import { prepareToFit, resolveShards } from './fit-model.ts'
 import { checkBatch, withEpochs, zeroLrWarning } from './length.ts'
 import { inspectPlugins } from './prepare/inspect.ts'
-import { type PrepareData, type PrepareOptions, prepareModel } from './prepare/prepare.ts'
+import { type PrepareData, type PreparedModel, type PrepareOptions, prepareModel } from './prepare/prepare.ts'
 import { isSnapshot } from './prepare/restore.ts'
 import { type JobRecord, SPEC_VERSION } from './records.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from './resume-point.ts'
@@ -115,6 +116,7 @@ export async function prepareJob(
     await submission.addInputs(await packSnapshot(run, folder, ['project', 'output'], delivered))
   }
   let ownOptimizer: boolean | undefined
+  let batchNorm: PreparedModel['batchNorm']
   const script = given.scriptArgs && {
     format: SCRIPT_FORMAT,
     ...(manifest?.earlierFormat !== undefined && { earlierFormat: manifest.earlierFormat }),
@@ -138,6 +140,8 @@ export async function prepareJob(
     }
     const buildsModule = ['module', 'keras'].includes(kindOf(given))
     const prepared = await (buildsModule ? prepareToFit(given, context, submission, read) : read(context))
+    if (kindOf(given) === 'module' && manifest === undefined) checkDifferences(given, prepared.differences ?? [], submission)
+    batchNorm = prepared.batchNorm
     warnings.push(...prepared.notes)
     if (kindOf(given) === 'module') ownOptimizer = prepared.usesOwnOptimizer
     details['parameters'] = prepared.parameters
@@ -199,6 +203,7 @@ export async function prepareJob(
   const plan = { stepSamples: samples, count, batch: trial.train.batch }
   const context = { spec: { ...spec, resume: checkpoint ?? resume }, data: data.described, plan }
   modelFiles ??= await prepare(context, { trial, snapshot })
+  if (script === undefined && batchNorm !== undefined) synchronizeBatchNorm(spec, batchNorm, submission)
   if (ownOptimizer) spec.compiled = ['optimizer']
   else if (kindOf(spec) === 'module') delete spec.compiled
   if (spec.engine === PYTORCH_ENGINE) details['settings'] = foundSettings(spec)

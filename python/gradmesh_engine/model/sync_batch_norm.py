@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -29,6 +29,15 @@ class _Sum(torch.autograd.Function):
 
 def can_synchronize(layer: nn.Module) -> bool:
     return type(layer).forward in (BatchNorm.forward, nn.SyncBatchNorm.forward)
+
+
+def kind_of_batch_norm(model: nn.Module) -> Literal["plain", "synchronized"] | None:
+    """Returns None if the module trains no batch normalization, or has one that cannot be synchronized."""
+    layers = [module for module in model.modules() if isinstance(module, BatchNorm)]
+    is_frozen = model.training and not any(layer.training for layer in layers)
+    if not layers or is_frozen or not all(map(can_synchronize, layers)):
+        return None
+    return "synchronized" if any(isinstance(layer, nn.SyncBatchNorm) for layer in layers) else "plain"
 
 
 class SyncBatchNorm:

@@ -72,7 +72,8 @@ class Inspection:
         named = model.named_parameters()
         self._findings.updated = [name for name, p in named if not p.requires_grad and (name in updated or id(p) in listed)]
         if names := [name for name, value in extra_state(model).items() if not torch.equal(value, extra.get(name, value))]:
-            runner.notes.append(f"{examples(names)} changes, but extra state is not shared and a restart resets it; keep it in a buffer")
+            problem = f"{examples(names)} changes, but extra state is not shared and a restart resets it"
+            runner.differences.append(f"{problem}; keep it in a buffer")
         pretrained = runner.pretrained()
         own = f"to add a tokenizer, assign it to 'tokenizer' in {runner.program.file}"
         runner.summary += pretrained.summary(own if runner.data is not None else "it gets the tokenizer of --tokenizer if there is one")

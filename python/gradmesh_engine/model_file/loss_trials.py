@@ -63,7 +63,7 @@ def check_loss(runner: Runner, compute: Callable[[Batch], Result], batches: list
     if not is_random:
         record_verdict(runner, check.decide(search), is_custom)
     elif search and abs(sum(part_losses) - whole_loss) < 0.1 * abs(whole_loss):
-        runner.notes.append("the loss seems to be a sum, but is trained as a mean; if it is a sum, set loss_denominator = 1")
+        runner.differences.append("the loss seems to be a sum, but is trained as a mean; if it is a sum, set loss_denominator = 1")
     else:
         record_verdict(runner, Verdict(obstacle=Obstacle.RANDOM_LOSS), is_custom)
 
@@ -79,7 +79,7 @@ def record_verdict(runner: Runner, verdict: Verdict, is_custom: bool) -> None:
     elif verdict.mismatch is not None:
         advice = f"if the loss divides by something else than the job assumes, {_STATE_DENOMINATOR}; " if is_custom else ""
         if_split = "" if runner.initial is None else ", or one replica of --pipeline with pipeline_micro_batches = 1 in the file"
-        runner.notes.append(
+        runner.differences.append(
             f"the result depends on how batches are divided among trainers and micro-batches: {verdict.mismatch}; {advice}"
             f"if the samples of a batch interact, only one trainer without --accumulate gives the result of a plain loop{if_split}"
         )

@@ -67,6 +67,8 @@ class Runner:
         check_storable(model)
         weights = settings.weights
         load = load_weights if self.initial is None else self.initial.load
+        # Why several trainers would not give the result of a plain loop.
+        self.differences: list[str] = []
         self.notes = [] if weights is None else load(model, weights["path"], weights["label"], weights["strict"], weights.get("prefix", ""))
         # Sentences on how the module is trained, which are no warnings.
         self.summary: list[str] = [] if self.keras is None else self.keras.summary()

@@ -18,7 +18,6 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import torch
-from torch import nn
 
 from ..compat.torch import reached_leaves
 from ..compat.versions import PYTORCH
@@ -30,7 +29,7 @@ from ..model.buffers import Buffers
 from ..model.frozen import FrozenState, absolute_sum, fingerprints
 from ..model.modes import has_one_value_per_channel, using_running_statistics
 from ..model.state_dict import save_weights
-from ..model.sync_batch_norm import SyncBatchNorm
+from ..model.sync_batch_norm import SyncBatchNorm, kind_of_batch_norm
 from ..model.tensors import Parameters, describe_layout, write_values
 from ..node.channel import Channel, forget_arenas, shared_tensor
 from ..node.protocol import (
@@ -102,8 +101,6 @@ class Training:
         buckets = Buckets(parameters.slots, settings.buckets, settings.min_bucket_floats)
         self._reducer = Reducer(self._sum, buckets, self._buffers, self._transfers, channel)
         self._sync_batch_norm = SyncBatchNorm(model) if settings.sync_batch_norm else None
-        if self._sync_batch_norm is None and any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
-            runner.notes.append("the module's SyncBatchNorm layers use each trainer's own batch, unless you pass --sync-batch-norm")
         # The trainer may ask for the initial values at any time, and a file without a name holds them without taking memory.
         self._initial = tempfile.TemporaryFile(dir=os.path.dirname(settings.source))  # noqa: SIM115
         self._write_parameters(self._initial)
@@ -180,6 +177,8 @@ class Training:
             "pipes": [],
             "initial": self._initial.fileno(),
             "notes": runner.notes,
+            "differences": runner.differences,
+            "batchNorm": kind_of_batch_norm(runner.model),
         }
         if trial:
             description["frozenValues"] = fingerprints(frozen, runner.model.get_parameter)

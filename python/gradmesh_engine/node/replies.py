@@ -127,6 +127,10 @@ class ModuleDescription(ModelSignature, Pipes):
     # The frozen parameters that the module changes itself, which are among the `statistics`.
     updated: list[str]
     sumsLoss: bool
+    # Why several trainers would not give the result of a plain loop over a model's file.
+    differences: NotRequired[list[str]]
+    # The kind of its batch normalization, if that can be synchronized.
+    batchNorm: NotRequired[Literal["plain", "synchronized"] | None]
     # Whether a script has a `GradScaler`, which skips the steps that overflow.
     scalesLoss: NotRequired[bool]
     hasMetrics: bool

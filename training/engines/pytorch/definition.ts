@@ -150,7 +150,9 @@ async function open(interpreter: string, { previous, ...context }: EngineContext
       description: { ...description, choseBuckets, frozenValues },
       context: { ...context, spec },
       report: {
-        notes: description.notes,
+        notes: [...description.notes, ...(description.differences ?? [])],
+        differences: description.differences,
+        batchNorm: description.batchNorm ?? undefined,
         summary,
         warnings: [],
         // The Python process has tried the file's datasets itself. It cannot take a step with a model that it has only measured.

@@ -571,6 +571,10 @@ export interface ModuleDescription extends ModelSignature, Pipes {
   /** The frozen parameters that the module changes itself, which are among the `statistics`. */
   updated: Array<string>
   sumsLoss: boolean
+  /** Why several trainers would not give the result of a plain loop over a model's file. */
+  differences?: Array<string>
+  /** The kind of its batch normalization, if that can be synchronized. */
+  batchNorm?: 'plain' | 'synchronized' | null
   /** Whether a script has a `GradScaler`, which skips the steps that overflow. */
   scalesLoss?: boolean
   hasMetrics: boolean

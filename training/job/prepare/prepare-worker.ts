@@ -52,7 +52,8 @@ async function prepare(request: PrepareData): Promise<PreparedModel> {
       ...report.measured,
       optimizerFloats: (update.optimizer ?? createOptimizer(optimizer, layout)).stateFloats / layout.total
     }
-    return { names, notes, summary: report.summary, parameters: layout.total, usesOwnOptimizer: report.usesOwnOptimizer, measured }
+    const { summary, usesOwnOptimizer, differences, batchNorm } = report
+    return { names, notes, summary, parameters: layout.total, usesOwnOptimizer, differences, batchNorm, measured }
   } catch (error) {
     // The user knows the file by the path that was given.
     if (error instanceof GradmeshError)

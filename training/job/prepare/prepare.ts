@@ -31,7 +31,7 @@ export interface PrepareData extends Omit<PrepareOptions, 'signal'> {
   folder: string
 }
 
-export interface PreparedModel {
+export interface PreparedModel extends Pick<Engine['report'], 'differences' | 'batchNorm'> {
   /** The names of the job's model files, which have been written. A zoo model has none. */
   names: string[]
   /** The engine's notes on how the data reaches the model, and its sentences on what is trained. */

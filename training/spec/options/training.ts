@@ -75,7 +75,7 @@ export const lengthOptions = group('Length and batches', {
     type: boolean,
     implied: false,
     to: 'spec',
-    appliesTo: ['script'],
+    appliesTo: ['script', 'module'],
     help: "go on with a warning where the job would stop because its result differs from plain Python's"
   },
   accumulate: {

@@ -3,7 +3,7 @@ import t from 'tap'
 import { Cluster, spec, until, Watch } from '../../../processes/cluster.ts'
 import { writeNormalizedModel } from '../../../training/trainer/normalized-model.ts'
 
-t.test('with synchronized batch normalization, three trainers have the losses of one, before and after kill -9 of a node', async t => {
+t.test('three trainers that share a small batch normalize it like one, before and after kill -9 of a node', async t => {
   const model = await writeNormalizedModel(t.testdir())
   const cluster = await Cluster.create(t)
   const a = await cluster.join('a')
@@ -11,7 +11,7 @@ t.test('with synchronized batch normalization, three trainers have the losses of
   await cluster.members(3)
   // The job outlasts the test, so nothing depends on the training speed. The low learning rate keeps rounding errors from growing.
   const settings = { model, data: 'digits?train=1600&test=10', batch: undefined, globalBatch: 16, lr: 0.0005, epochs: 1000, logEvery: 1 }
-  const { job } = await a.client.submit(spec({ ...settings, syncBatchNorm: true, trainers: 3, wait: true }))
+  const { job } = await a.client.submit(spec({ ...settings, trainers: 3, wait: true }))
   const watch = new Watch(a.client, job)
   const trainers = () => new Set(watch.events.flatMap(e => (e.type === 'metrics' ? [e.trainer] : [])))
   await until('a step of every trainer', () => trainers().size === 3 || undefined)
