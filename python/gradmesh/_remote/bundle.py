@@ -48,7 +48,9 @@ def _bundle(path: str) -> bytes:
             raise InvalidParametersError(f"{path} has two definitions that would be deployed as {name}; give one the option name")
     if not found:
         raise InvalidParametersError(f"{path} has no function with @gradmesh.function and no class with @gradmesh.actor")
-    pickles = [pickling.dump_code((target, None), f"the code of {definition.title}") for definition, target in found.values()]
+    pickles = [
+        pickling.dump_code((target, None), f"the code of {definition.title}", is_deployed=True) for definition, target in found.values()
+    ]
     if (size := sum(map(len, pickles))) > _MAX_BYTES - 2**20:
         raise InvalidParametersError(
             f"the code of {path} has {size} bytes with its globals, but may have 128 MB; load large ones in __init__"

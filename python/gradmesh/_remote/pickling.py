@@ -6,6 +6,7 @@ Deployments and tasks store these pickles, so the functions that a pickle names 
 import functools
 import importlib
 import io
+import os
 import pickle
 import pkgutil
 import sys
@@ -13,7 +14,7 @@ import threading
 import types
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
 
@@ -56,6 +57,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc,unused-ignore]
     def _modules(self) -> dict[int, _Recipe]:
         return {}
 
+    @functools.cached_property
+    def codes(self) -> list[types.CodeType]:
+        return []
+
     def _module_of(self, variables: dict[str, Any]) -> _Recipe:
         """Returns an empty module. cloudpickle would give a module's functions other globals than the module's own."""
         if id(variables) not in self._modules:
@@ -67,6 +72,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc,unused-ignore]
         self.last = value
         kind = type(value)
         if kind is types.CodeType:
+            self.codes.append(value)
             return reduce_code(self, value)
         if kind is types.FunctionType:
             make_annotations_readable(value)
@@ -212,12 +218,21 @@ def _is_simple(value: Any, levels: int) -> bool:
     return True
 
 
-def dump_code(code: object, what: str) -> bytes:
+def dump_code(code: object, what: str, is_deployed: bool = False) -> bytes:
+    """A second pickle has the names of this process's variables that the code may read. A deployment has variables of its own."""
     file = io.BytesIO()
     pickler = _Pickler(file, protocol=5)
     pickler.is_code = True
     _dump(pickler, code, what, "create it inside the function, or in __init__")
+    pickle.dump([] if is_deployed else _variables_named_in(pickler.codes), file, 5)
     return file.getvalue()
+
+
+def _variables_named_in(codes: list[types.CodeType]) -> list[str]:
+    if not any("environ" in code.co_names or "getenv" in code.co_names for code in codes):
+        return []
+    constants = (item for code in codes for value in code.co_consts for item in (value if type(value) is tuple else [value]))
+    return sorted({item for item in constants if type(item) is str}.intersection(os.environ))
 
 
 def _dump(pickler: _Pickler, value: object, what: str, advice: str) -> None:
@@ -238,12 +253,18 @@ def load(parts: Parts) -> Any:
     return pickle.loads(parts[0], buffers=parts[1:])
 
 
-def load_code(content: bytes) -> tuple[Any, ClassStates]:
-    """Returns the code, and what `activate` needs."""
+class LoadedCode(NamedTuple):
+    code: Any
+    variables: list[str]
+    classes: ClassStates
+
+
+def load_code(content: bytes) -> LoadedCode:
+    file = io.BytesIO(content)
     classes: ClassStates = {}
     _loading.classes = classes
     try:
-        return pickle.loads(content), classes
+        return LoadedCode(pickle.load(file), pickle.load(file), classes)
     finally:
         _loading.classes = None
 

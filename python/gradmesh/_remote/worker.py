@@ -12,6 +12,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
+from gradmesh_engine.compat.environ import report_variable_reads
+
 from .._errors import GradmeshError
 from . import link, sources
 from .frames import Channel, Header, Parts
@@ -60,13 +62,16 @@ class Worker:
 
     def __init__(self, connection: link.Link) -> None:
         self._link = connection
-        self._codes: dict[str, tuple[tuple[Any, str | None], pickling.ClassStates]] = {}
+        self._codes: dict[str, pickling.LoadedCode] = {}
         self._instance: Any = None
         self._state: State | None = None
         self._loop: Any = None
         self._empty_folder = os.getcwd()
         self._folder: str | None = None
         self._order: Header = {}
+        # The caller's variables that the running code names.
+        self._variables: list[str] = []
+        report_variable_reads(self._check_variable)
 
     def serve(self) -> None:
         while True:
@@ -152,12 +157,19 @@ class Worker:
 
     def _enter(self) -> Any:
         """Returns the order's function or class, and changes to its working folder."""
-        (target, folder), classes = self._codes[self._order["code"]]
+        (target, folder), variables, classes = self._codes[self._order["code"]]
         pickling.activate(classes)
+        self._variables = variables
         if folder != self._folder:
             self._folder = folder
             os.chdir(folder if folder is not None and os.access(folder, os.X_OK) else self._empty_folder)
         return target
+
+    def _check_variable(self, name: str | None, _caller: object) -> None:
+        """The code would otherwise take its default without a word."""
+        if name is not None and name in self._variables and os.fsencode(name) not in os.environb:
+            remedy = "read it into a global variable outside the function, which does travel"
+            raise _Refusal(f"{self._order['what']} reads {name}, which your shell sets, but {self._order['host']} does not; {remedy}")
 
     def _open(self, contents: list[Parts]) -> None:
         cls = self._enter()
