@@ -58,7 +58,7 @@ def test_rounding_does_not_hide_a_coupling():
 
 
 @slow
-def test_a_write_that_begins_after_the_first_check_is_taken_back():
+def test_a_write_that_begins_after_the_first_check_stops_the_job():
     script = Case("lightning", LATE_WRITE).script()
     outcome = compare(script, script, Schedule(), ["calls changes while"], IGNORED, adapts=True)
-    assert outcome.kind == "warned"
+    assert outcome.kind == "refused"
