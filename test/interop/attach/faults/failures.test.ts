@@ -52,6 +52,7 @@ t.test('a script that fails', { skip, timeout: TIMEOUT_MS }, async t => {
     t.match(output, 'the job waits until it has 2 trainers again')
     t.match(readFileSync(join(project, 'runs/a/metrics.jsonl'), 'utf8'), '"name":"00000012"')
     checkNothingIsLost(t, marks)
+    t.equal(resultIn(marks).seen, stock.seen)
   })
 
   await t.test('saves the step before a mistake', async t => {
