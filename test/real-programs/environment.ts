@@ -17,7 +17,7 @@ export const VARIABLES = {
 }
 
 /** The libraries would import these packages of GRADMESH_PYTHON if they found them, although their versions need not fit. */
-const UNSHARED = /^(torchao|bitsandbytes|keras|librosa|transformers|peft|trl|diffusers|sentence_transformers|datasets|timm)\b/
+const UNSHARED = /^(torchao|bitsandbytes|keras|kernels|librosa|transformers|peft|trl|diffusers|sentence_transformers|datasets|timm)\b/
 
 export interface StockRun {
   /** The project before and after the run. */
