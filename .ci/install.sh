@@ -122,4 +122,5 @@ step_setup() {
   node native/build.mjs --strict
 }
 
-step_programs() { :; }
+# A host's user cannot store the packages' bytecode, nor can anyone under PYTHONDONTWRITEBYTECODE. That would cost each trainer a second.
+step_programs() { [ -z "${GRADMESH_PYTHON:-}" ] || "$GRADMESH_PYTHON" -m compileall -q python/gradmesh python/gradmesh_engine; }
